@@ -62,10 +62,14 @@ impl Coordinator {
             let Some(installed) = coordinator.parts.ring.load() else { return };
             let (now, leases, id) = (Instant::now(), &replica.read_leases, grantor.node_id());
             let here = Here { epoch: installed.view.epoch(), failed_commits };
-            let asked_of = match leases.is_any_missing(id, here, now) {
-                true => coordinator.slots_asked_of(&installed, &grantor),
-                false => Vec::new(),
-            };
+            let peers_up = coordinator.parts.peers.all().iter().filter(|peer| peer.is_up()).count();
+            let mut asked_of = Vec::new();
+            if leases.is_outdated(id, here, peers_up, now) {
+                asked_of = coordinator.slots_asked_of(&installed, &grantor);
+                if leases.gives_up_others(id, &asked_of, now) {
+                    return;
+                }
+            }
             let slots = leases.ask(id, here, now, asked_of);
             let asked = GrantLease {
                 reader: coordinator.parts.ring.node_id(),

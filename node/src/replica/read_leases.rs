@@ -60,6 +60,8 @@ struct Lease {
     missed_until: Instant,
     /// Whether one has lacked a slot since slots were last compared.
     is_any_missing: bool,
+    /// How many peers could be reached then. With more or fewer, this node may be the reader of other slots.
+    peers_up: usize,
     slots: SlotSet,
     here: Here,
     question: Question,
@@ -168,10 +170,23 @@ impl ReadLeases {
     }
 
     /// Whether a grantor that is about to be asked for a lease is to compare slots for that.
-    pub fn is_any_missing(&self, grantor: NodeId, here: Here, now: Instant) -> bool {
+    pub fn is_outdated(&self, grantor: NodeId, here: Here, peers_up: usize, now: Instant) -> bool {
         let mut held = self.held.lock();
         let lease = held.lease(grantor, now);
-        std::mem::take(&mut lease.is_any_missing) || lease.here != here
+        let are_same_up = std::mem::replace(&mut lease.peers_up, peers_up) == peers_up;
+        std::mem::take(&mut lease.is_any_missing) || lease.here != here || !are_same_up
+    }
+
+    /// Lets a lease run out if it has other slots than these, as when their first holder is back. Writes of them would wait for this node
+    /// for as long as it is renewed. Returns whether it does.
+    pub fn gives_up_others(&self, grantor: NodeId, slots: &[u16], now: Instant) -> bool {
+        let mut held = self.held.lock();
+        let lease = held.lease(grantor, now);
+        let has_others = now < lease.until && !lease.slots.is_subset(&slots.iter().copied().collect());
+        if has_others {
+            (lease.until, lease.renewal) = (now, now + READ_LEASE_TERM + RENEWED_AFTER);
+        }
+        has_others
     }
 
     /// A grantor is about to be asked, at this time. Returns which of some slots it is to compare. To be called before anything is read of
@@ -241,6 +256,7 @@ impl Held {
                 renewal: now,
                 missed_until: now,
                 is_any_missing: false,
+                peers_up: 0,
                 slots: SlotSet::default(),
                 here: Here::default(),
                 question: Question { at: now, slots: SlotSet::default(), here: Here::default() },
@@ -298,6 +314,10 @@ impl SlotSet {
         }
     }
 
+    fn is_subset(&self, other: &Self) -> bool {
+        self.0.iter().zip(&other.0).all(|(bits, other)| bits & !other == 0)
+    }
+
     fn extend(&mut self, other: &Self) {
         self.0.iter_mut().zip(&other.0).for_each(|(bits, other)| *bits |= other);
     }
@@ -319,7 +339,7 @@ mod tests {
     fn lease(reader: &ReadLeases, grantor: &ReadLeases, slots: &[u16], now: Instant) -> Option<u64> {
         assert!(reader.misses(GRANTOR, now) || reader.misses(GRANTOR, now));
         assert!(!reader.misses(GRANTOR, now + ms(299)), "it is asked once");
-        assert!(reader.is_any_missing(GRANTOR, HERE, now));
+        assert!(reader.is_outdated(GRANTOR, HERE, 2, now));
         let open = reader.ask(GRANTOR, HERE, now, slots.to_vec());
         let id = grantor.grant(READER, open, || now);
         reader.take(GRANTOR, now, id, []);
@@ -352,13 +372,28 @@ mod tests {
     fn a_renewal_is_for_all_slots_and_compares_only_others() {
         let (grantor, reader, start) = (ReadLeases::default(), ReadLeases::default(), Instant::now());
         let id = lease(&reader, &grantor, &[7, 8], start);
-        assert!(!reader.is_any_missing(GRANTOR, HERE, start));
-        assert!(reader.is_any_missing(GRANTOR, Here { epoch: 2, ..HERE }, start));
+        assert!(!reader.is_outdated(GRANTOR, HERE, 2, start));
+        assert!(reader.is_outdated(GRANTOR, Here { epoch: 2, ..HERE }, 2, start));
         assert_eq!(reader.ask(GRANTOR, HERE, start + ms(50), vec![7, 8, 9]), [9]);
         assert_eq!(lease(&reader, &grantor, &[7, 8, 9], start + ms(100)), id);
         for slot in [7, 8, 9] {
             assert_ne!(reader.reads_alone(slot, HERE, start + ms(399)), Alone::No);
         }
+    }
+
+    #[test]
+    fn writes_do_not_wait_for_good_for_a_reader_that_has_stood_in() {
+        let (grantor, reader, start) = (ReadLeases::default(), ReadLeases::default(), Instant::now());
+        lease(&reader, &grantor, &[7, 8], start);
+        assert!(!reader.gives_up_others(GRANTOR, &[7, 8, 9], start));
+        // The first holder of 8 is back.
+        assert!(reader.is_outdated(GRANTOR, HERE, 3, start + ms(100)));
+        assert!(reader.gives_up_others(GRANTOR, &[7], start + ms(100)));
+        assert_eq!(reader.reads_alone(8, HERE, start + ms(100)), Alone::No);
+        assert!([200, 300, 400].iter().all(|at| !reader.misses(GRANTOR, start + ms(*at))));
+        let later = start + ms(560);
+        lease(&reader, &grantor, &[7], later);
+        assert!(grantor.readers(8, later).is_empty() && grantor.readers(7, later) == [READER]);
     }
 
     #[test]
