@@ -1,26 +1,27 @@
 //! Flushing a database: all nodes hide what it held until a time; see `replica/flushed.rs`.
 //!
-//! They are asked three times, and each time they tell what time it is at them. What they hide at the second is all that was answered before
-//! the first. From then on, no node computes a change from it: what was changed before has a time before that of its answer, and is hidden
-//! at the third. So is what a leader computes that could not be told: it writes with the time at which it began to read, and whoever has answered
-//! it tells a later one.
+//! Nodes are asked twice. The first message announces the flush: each node holds up transactions on the database, and tells its time. The
+//! second hides all that is as old as the latest of these times, and lets transactions go on.
+//!
+//! So nothing that was there is carried on. A transaction is dated before it reads, and it reads at a majority, of which at least one node
+//! has had both messages. If it read there before the first, that node has told a later time, and what it writes is hidden. Otherwise it has
+//! waited for the second, and begins anew.
 
-use super::attempt::forward_timeout;
+use super::attempt::{failed, forward_timeout};
 use super::{Coordinator, RequestError};
-use crate::fault_injection;
 use crate::peers::PeerError;
-use crate::replica::{READ_LEASE_TERM, ReplicaError};
+use crate::replica::READ_LEASE_TERM;
 use crate::ring_state::Installed;
-use annulus_proto::v1::{Flush, reply, request::Operation};
+use annulus_proto::v1::{AnnounceFlush, Flush, failure, reply, request::Operation};
 use annulus_redis::database::Database;
 use bytes::Bytes;
 use dynamo::hlc::{Clock, Hlc};
-use dynamo::preference::MemberIndex;
 use dynamo::ring::{LEVEL_NOTES, Member};
 use dynamo::transaction::{Accepting, Lists};
 use futures::future::join_all;
 use std::collections::BTreeMap;
-use tokio::time::timeout;
+use std::time::Duration;
+use tokio::time::{Instant, timeout};
 
 /// A time is so much later than the latest that was told, in milliseconds: a transaction may give many timestamps at once.
 const LATER_MS: u64 = 1;
@@ -45,32 +46,33 @@ impl Coordinator {
             Some(database) => other == database,
             None => other.is_of_clients() || other == Database::OF_TRANSFERS,
         };
-        let until =
-            |Hlc(latest)| Database::all().map(|database| if is_flushed(database) { latest } else { 0 }).collect();
-        let answered = self.tell_of_flush(Vec::new()).await?;
-        let changed = self.tell_of_flush(until(answered.latest)).await?;
-        if !fault_injection::is("flushed-value-changed")
-            && self.tell_of_flush(until(changed.latest)).await?.is_missed
-        {
+        let (id, limits) = (rand::random(), &self.parts.limits);
+        let announced = AnnounceFlush { id, database: database.map(|database| database.number().into()) };
+        // Transactions wait meanwhile, so a node that hangs is soon given up.
+        let times = self.tell_all(&Operation::AnnounceFlush(announced), limits.replica_timeout).await?;
+        let until = Database::all().map(|database| if is_flushed(database) { times.latest.0 } else { 0 });
+        let flush = Flush { id, until: until.collect() };
+        if self.installed()?.me.is_none() {
+            self.parts.replica.flush(&flush.until).await?;
+        }
+        if self.tell_all(&Operation::Flush(flush), forward_timeout(limits)).await?.is_missed {
             // A node that reads keys alone hears of it when it renews its lease.
             tokio::time::sleep(READ_LEASE_TERM).await;
         }
-        Ok(answered.is_of_all && changed.is_of_all)
+        Ok(times.is_of_all)
     }
 
     /// Tells all members that can be reached, and returns when so many holders of each key know it as have to accept a transaction: no
-    /// read and no write misses them all. Others learn it with the first answer of one that knows it.
-    async fn tell_of_flush(&self, until: Vec<u64>) -> Result<Times, RequestError> {
+    /// read and no write misses them all. Others learn of a flush with the first answer of one that knows it.
+    async fn tell_all(&self, message: &Operation, wait_max: Duration) -> Result<Times, RequestError> {
         let installed = self.installed()?;
         let ring = installed.view.ring();
-        if installed.me.is_none() {
-            self.parts.replica.flush(&until).await?;
-        }
-        let flush = Flush { until };
+        let tell = async |member: &Member| {
+            let time = timeout(wait_max, self.tell_member(&installed, member, message.clone())).await;
+            (member.index, time.unwrap_or_else(|late| Err(late.to_string())))
+        };
         let (mut told, mut missing) = (BTreeMap::new(), Vec::new());
-        for (member, time) in
-            join_all(ring.members.iter().map(|member| self.tell_member(&installed, member, &flush))).await
-        {
+        for (member, time) in join_all(ring.members.iter().map(tell)).await {
             match time {
                 Ok(time) => _ = told.insert(member, time),
                 Err(why) => missing.push(format!("{} ({why})", installed.name(member))),
@@ -91,30 +93,44 @@ impl Coordinator {
         &self,
         installed: &Installed,
         member: &Member,
-        flush: &Flush,
-    ) -> (MemberIndex, Result<Hlc, String>) {
-        let told = async {
-            if installed.me == Some(member.index) {
-                self.parts.replica.flush(&flush.until).await.map_err(|error| error.to_string())?;
-                return Ok(self.parts.replica.now());
-            }
-            let peer = self.parts.peers.by_incarnation(member.incarnation).filter(|peer| peer.is_up());
-            let peer = peer.ok_or_else(|| PeerError::Down.to_string())?;
-            match peer.request(Bytes::new(), 0, Operation::Flush(flush.clone())).await {
-                Ok(reply::Result::Now(time)) => Ok(Hlc(time)),
-                Ok(reply::Result::Failure(failure)) => Err(failure.message),
-                Ok(_) => Err(PeerError::Protocol.to_string()),
-                Err(error) => Err(error.to_string()),
+        message: Operation,
+    ) -> Result<Hlc, String> {
+        let is_here = installed.me == Some(member.index);
+        let answer = match message {
+            Operation::AnnounceFlush(announced) if is_here => self.announce_flush_here(announced),
+            Operation::Flush(flush) if is_here => self.flush_here(&flush).await,
+            message => {
+                let peer = self.parts.peers.by_incarnation(member.incarnation).filter(|peer| peer.is_up());
+                let peer = peer.ok_or_else(|| PeerError::Down.to_string())?;
+                peer.request(Bytes::new(), 0, message).await.map_err(|error| error.to_string())?
             }
         };
-        let told = timeout(forward_timeout(&self.parts.limits), told).await;
-        (member.index, told.unwrap_or_else(|late| Err(late.to_string())))
+        match answer {
+            reply::Result::Now(time) => Ok(Hlc(time)),
+            reply::Result::Failure(failure) => Err(failure.message),
+            _ => Err(PeerError::Protocol.to_string()),
+        }
     }
 
-    /// Does what another node asks for.
-    pub(super) async fn flush_for(&self, flush: Flush) -> Result<reply::Result, ReplicaError> {
-        self.parts.replica.flush(&flush.until).await?;
-        Ok(reply::Result::Now(self.parts.replica.now().0))
+    /// Holds up transactions, and tells the time.
+    pub(super) fn announce_flush_here(&self, AnnounceFlush { id, database }: AnnounceFlush) -> reply::Result {
+        let (replica, until) = (&self.parts.replica, Instant::now() + forward_timeout(&self.parts.limits));
+        replica.announced_flushes().announce(id, database.and_then(Database::numbered), until);
+        reply::Result::Now(replica.now().0)
+    }
+
+    /// Hides what was there, and lets transactions go on.
+    pub(super) async fn flush_here(&self, flush: &Flush) -> reply::Result {
+        let replica = &self.parts.replica;
+        let stored = replica.flush(&flush.until).await;
+        let have_waited = replica.announced_flushes().end(flush.id);
+        match stored {
+            Ok(()) if have_waited => reply::Result::Now(replica.now().0),
+            Ok(()) => {
+                failed(failure::Code::Unavailable, "it was told too late: keys that were changed may be left")
+            }
+            Err(error) => self.refusal(error),
+        }
     }
 }
 

@@ -151,7 +151,8 @@ impl Coordinator {
             Some(Operation::Listeners(listeners)) => self.note_listeners(listeners).map_err(invalid),
             Some(Operation::OccupiedSlots(_)) => Ok(reply::Result::OccupiedSlots(replica.occupied_slots())),
             Some(Operation::Describe(asked)) => Ok(Box::pin(self.figures_for(&asked)).await),
-            Some(Operation::Flush(flush)) => Box::pin(self.flush_for(flush)).await.map_err(refused),
+            Some(Operation::AnnounceFlush(announced)) => Ok(self.announce_flush_here(announced)),
+            Some(Operation::Flush(flush)) => Ok(Box::pin(self.flush_here(&flush)).await),
             None => Err(failed(failure::Code::Invalid, "no operation")),
         };
         answer.map(Handled::Done)

@@ -4,9 +4,12 @@
 //! All nodes keep these times for good, and tell them to others before anything else. So there is one for a database and not one for each of
 //! its keys, and a copy that comes late brings nothing back.
 
+mod announced;
+
 use super::{Counters, Replica, ReplicaError, token_and_key};
 use crate::fault_injection;
 use crate::storage::{Change, Engine, EngineError, ScanRange, Space};
+use announced::AnnouncedFlushes;
 use annulus_redis::database::{Database, is_of_another};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
@@ -32,6 +35,7 @@ pub(super) struct Flushed {
     left: Vec<AtomicU64>,
     /// Held while they change, and until that is queued: so the last one to be stored is the newest.
     queuing: Mutex<()>,
+    announced: AnnouncedFlushes,
 }
 
 impl Flushed {
@@ -41,7 +45,7 @@ impl Flushed {
         let version = AtomicU64::new(u64::from(known.len() > 0));
         let until = Database::all().map(|_| AtomicU64::new(known.next().unwrap_or(0))).collect();
         let left = (0..SLOTS).map(|_| AtomicU64::new(0)).collect();
-        Ok(Self { until, version, left, queuing: Mutex::new(()) })
+        Ok(Self { until, version, left, queuing: Mutex::new(()), announced: AnnouncedFlushes::default() })
     }
 
     pub(super) fn newest(&self) -> Hlc {
@@ -82,6 +86,12 @@ impl Flushed {
 }
 
 impl Replica {
+    /// Flushes that are about to come.
+    #[must_use]
+    pub fn announced_flushes(&self) -> &AnnouncedFlushes {
+        &self.flushed.announced
+    }
+
     /// The times, as nodes tell them to each other.
     #[must_use]
     pub fn flushed_until(&self) -> Vec<u64> {

@@ -117,6 +117,7 @@ impl Replica {
                 self.change_record(slot, Some(placement_epoch), 0, promise).await
             }
             Message::Read { ballot, decided, keys } => {
+                self.announced_flushes().wait(keys.iter().map(key_of)).await;
                 if let Some(id) = decided.filter(|_| self.records.may_be_undecided(slot)) {
                     self.apply(slot, id, Vec::new()).await?;
                 }
@@ -136,6 +137,7 @@ impl Replica {
             }
             Message::Accept(proposal) => self.accept(slot, proposal, &[], placement_epoch).await,
             Message::AcceptIf(proposal, keys) => {
+                self.announced_flushes().wait(keys.iter().map(key_of)).await;
                 // What the batch before it wrote is part of what the keys hold.
                 let before = proposal.before.iter().filter(|item| !item.object.is_empty());
                 let before: Vec<Item> = before.cloned().collect();
@@ -423,6 +425,10 @@ fn slot_key(slot: u16) -> Bytes {
 /// A token of the slot, to find its lists by.
 pub(crate) fn slot_token(slot: u16) -> Token {
     Token(slot_tokens(slot).0)
+}
+
+fn key_of((key, _hash): &(Bytes, u64)) -> &Bytes {
+    key
 }
 
 fn bytes_of(item: &Item) -> usize {

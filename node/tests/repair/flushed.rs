@@ -7,6 +7,7 @@ use annulus_node::storage::{Engine, ScanRange, Space};
 use redis::aio::MultiplexedConnection;
 use redis::{AsyncConnectionConfig, FromRedisValue, Pipeline, cmd, pipe};
 use std::time::Duration;
+use tokio_util::sync::CancellationToken;
 
 const NODES: usize = 3;
 const KEYS: usize = 2000;
@@ -103,6 +104,35 @@ async fn a_flushed_database_is_empty_at_all_nodes_and_takes_new_keys() {
     }
     until("nothing is left on the disks", PATIENCE, async || (0..NODES).all(|node| stored(&cluster, node) == 0))
         .await;
+    cluster.stop().await;
+}
+
+/// Clients count on while nodes are told of a flush, one after the other.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nothing_counts_on_from_before_a_flush() {
+    const BEFORE: usize = 1_000_000_000;
+    let mut cluster = started_with(limits()).await;
+    let (mut first, stop) = (connect(&cluster, 0, 0).await, CancellationToken::new());
+    let mut counting = Vec::new();
+    for node in 0..NODES {
+        let (mut client, stop) = (connect(&cluster, node, 0).await, stop.clone());
+        counting.push(tokio::spawn(async move {
+            while !stop.is_cancelled() {
+                let _: usize = ask(&mut client, "INCR count").await;
+            }
+        }));
+    }
+    for _ in 0..50 {
+        let () = ask(&mut first, &format!("SET count {BEFORE}")).await;
+        assert!(ask::<usize>(&mut first, "INCR count").await > BEFORE);
+        let () = ask(&mut first, "FLUSHDB").await;
+        let counted: usize = ask(&mut first, "INCR count").await;
+        assert!(counted < BEFORE, "{counted}");
+    }
+    stop.cancel();
+    for counting in counting {
+        counting.await.unwrap();
+    }
     cluster.stop().await;
 }
 

@@ -108,7 +108,7 @@ impl Coordinator {
         // So that a flush of which this node is told from now on is later.
         newest.into_iter().for_each(|newest| self.parts.replica.observe(newest));
         // It may have been computed from what is gone.
-        if self.parts.replica.flushes() != flushes && !fault_injection::is("flushed-value-changed") {
+        if self.parts.replica.flushes() != flushes {
             return Err(BallotError::Differs);
         }
         let (actor, mut objects) = (leader.actor(), std::mem::take(&mut *copies.objects.lock()));
@@ -248,6 +248,7 @@ impl Run {
 
     /// Reads keys from a quorum, or here.
     async fn read(&mut self, leader: &mut Leader<'_>, keys: BTreeSet<Bytes>) -> Result<(), BallotError> {
+        self.copies.replica.announced_flushes().wait(keys.iter()).await;
         let objects = match &mut self.own {
             None => leader.read(keys).await?,
             Some(own) => {

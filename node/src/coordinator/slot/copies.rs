@@ -20,7 +20,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// What was read of keys, and then what the transactions of the batch have written.
 pub(super) struct Copies {
-    replica: Arc<Replica>,
+    pub(super) replica: Arc<Replica>,
     pub(super) objects: Mutex<HashMap<Bytes, Object>>,
     /// Of the pages that the transaction which runs now has found at this node.
     page_bytes: AtomicUsize,

@@ -3,7 +3,7 @@
 use super::late::{Answering, answer, with_peers_that};
 use super::{Holder, NOW_MS, ballot, ballot_number, with_value};
 use crate::node::NodeParts;
-use annulus_proto::v1::{Ballot, Found, Request, Stored, found, reply, request::Operation};
+use annulus_proto::v1::{AnnounceFlush, Ballot, Flush, Found, Request, Stored, found, reply, request::Operation};
 use annulus_redis::database::Database;
 use annulus_redis::store::{Causality, Consistency, KeyValue, Write};
 use bytes::Bytes;
@@ -14,6 +14,7 @@ use dynamo::transaction::{Answer, Message, Proposal};
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 /// Clocks of other nodes are ahead by so much.
 const AHEAD_MS: u64 = 5000;
@@ -22,13 +23,11 @@ fn ahead_by(ms: u64) -> Hlc {
     Hlc::from_wall(NOW_MS + ms)
 }
 
-/// A holder of a key, among peers that have another value of it, written at this time. Asked for the time, they say how far they are
-/// ahead; told of a flush, that they are so a second later.
+/// A holder of a key, among peers that have another value of it, written at this time. Their clocks are ahead.
 async fn among_peers_with(written: Hlc) -> Holder {
     let answering: Answering = Arc::new(move |request: Request, _| {
         let result = match request.operation {
-            Some(Operation::Flush(flush)) if flush.until.is_empty() => reply::Result::Now(ahead_by(AHEAD_MS).0),
-            Some(Operation::Flush(_)) => reply::Result::Now(ahead_by(AHEAD_MS + 1000).0),
+            Some(Operation::AnnounceFlush(_) | Operation::Flush(_)) => reply::Result::Now(ahead_by(AHEAD_MS).0),
             Some(Operation::Read(_)) => {
                 let object = with_value(&Object::default(), ballot_number(9).actor, written, "value").encode();
                 reply::Result::Found(Found { objects: vec![found::Object { at: 0, object }] })
@@ -72,11 +71,32 @@ async fn old_copies_are_not_shown_and_new_values_are_later() {
     assert_eq!(count().await.unwrap(), 1);
 }
 
-/// A transaction that had read what is gone may have written it until all have heard of the flush.
+/// The leader has not been told, and would count on from what is about to go.
 #[tokio::test]
-async fn what_was_written_while_nodes_were_told_is_gone() {
-    let holder = among_peers_with(ahead_by(AHEAD_MS + 500)).await;
-    assert!(holder.coordinator.flush(None).await.unwrap());
+async fn a_holder_lets_no_leader_read_between_the_two_messages_of_a_flush() {
+    let holder = among_peers_with(ahead_by(0)).await;
+    holder.ask(Operation::AnnounceFlush(AnnounceFlush { id: 7, database: Some(0) })).await;
+    let keys = vec![(Bytes::from_static(b"key"), 0)];
+    let read = Message::Read { ballot: ballot_number(9), decided: None, keys };
+    let flush = async {
+        tokio::time::sleep(Duration::from_millis(20)).await;
+        holder.ask(Operation::Flush(Flush { id: 7, until: vec![ahead_by(1).0] })).await
+    };
+    let read = async {
+        holder.ask(ballot("key", &read)).await;
+        holder.parts.replica.flushes()
+    };
+    let (flushed, flushes_when_read) = tokio::join!(flush, read);
+    assert!(flushes_when_read > 0);
+    assert!(matches!(flushed, reply::Result::Now(_)), "{flushed:?}");
+}
+
+/// As after a restart: it cannot tell what has been read meanwhile.
+#[tokio::test]
+async fn a_node_that_has_missed_the_announcement_flushes_and_does_not_count() {
+    let holder = among_peers_with(ahead_by(0)).await;
+    let flushed = holder.ask(Operation::Flush(Flush { id: 7, until: vec![ahead_by(1).0] })).await;
+    assert!(matches!(flushed, reply::Result::Failure(_)), "{flushed:?}");
     assert!(!is_there(&holder).await);
 }
 
