@@ -17,8 +17,9 @@ pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(5);
 /// Why an attempt to carry a request out has ended.
 #[derive(Clone, Debug)]
 pub(super) enum AttemptError {
-    /// It has to begin anew, once a ring of this epoch is here; zero: at once. Most often lists have changed. What was done may be done once
-    /// more.
+    /// The request begins anew, by the ring that is in force then. What was done may be done once more.
+    Retry,
+    /// The same once the ring of this epoch is here, in which the lists of its keys are others.
     RingChanged(u64),
     /// Nothing was done: a write would have got this timestamp, and may not.
     Overdue(Hlc),
@@ -59,7 +60,8 @@ impl AttemptError {
     /// The same where the request may have taken place before. Refusals say that it has not.
     pub(super) fn after_unknown(self) -> Self {
         match self {
-            Self::RingChanged(_)
+            Self::Retry
+            | Self::RingChanged(_)
             | Self::Overdue(_)
             | Self::Request(RequestError::Unavailable { .. } | RequestError::TimedOut(_)) => self,
             Self::Request(error) => {
@@ -116,7 +118,7 @@ impl From<RequestError> for AttemptError {
 impl From<ReplicaError> for AttemptError {
     fn from(error: ReplicaError) -> Self {
         match error {
-            ReplicaError::RingChanged | ReplicaError::Behind => Self::RingChanged(0),
+            ReplicaError::RingChanged | ReplicaError::Behind => Self::Retry,
             ReplicaError::Overdue(given) => Self::Overdue(given),
             error => Self::Request(error.into()),
         }
@@ -124,7 +126,7 @@ impl From<ReplicaError> for AttemptError {
 }
 
 impl Coordinator {
-    /// Carries a request out, and anew after each change of the ring, for as long as a request may take.
+    /// Carries a request out, and anew each time that an attempt asks for it, for as long as a request may take.
     pub(super) async fn retry_on_new_ring<T, F>(&self, attempt: impl Fn() -> F) -> Result<T, RequestError>
     where
         F: Future<Output = Result<T, AttemptError>>,
@@ -136,6 +138,7 @@ impl Coordinator {
                 Ok(done) => return Ok(done),
                 Err(AttemptError::Request(error)) => return Err(error),
                 Err(AttemptError::Overdue(_)) => {}
+                Err(AttemptError::Retry) => tokio::time::sleep(RETRY_PAUSE).await,
                 Err(AttemptError::RingChanged(epoch)) => {
                     let _ = timeout_at(until, self.parts.ring.reached(epoch)).await;
                     tokio::time::sleep(RETRY_PAUSE).await;

@@ -243,7 +243,7 @@ impl Coordinator {
             let written = self.coordinate(installed, key, &write, options, &timestamps).await;
             let written = written.map_err(|error| match error {
                 // A transaction that was given up may write it.
-                AttemptError::RingChanged(_) if timestamps.left() != span => {
+                AttemptError::Retry | AttemptError::RingChanged(_) if timestamps.left() != span => {
                     AttemptError::Overdue(timestamps.left().after)
                 }
                 error => error,
@@ -265,7 +265,7 @@ impl Coordinator {
     /// The answer if an attempt has ended here.
     fn reply_to(&self, error: &AttemptError) -> reply::Result {
         match error {
-            AttemptError::RingChanged(_) => self.stale(),
+            AttemptError::Retry | AttemptError::RingChanged(_) => self.stale(),
             AttemptError::Overdue(given) => reply::Result::Overdue(given.0),
             AttemptError::Request(error) => failed(code_of(error), &error.to_string()),
         }

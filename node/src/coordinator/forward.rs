@@ -56,7 +56,7 @@ impl Coordinator {
                 Ok(reply::Result::StaleEpoch(stale)) => return Err(AttemptError::RingChanged(stale.epoch)),
                 Ok(reply::Result::Overdue(given)) => return Err(AttemptError::Overdue(Hlc(given))),
                 Ok(reply::Result::Failure(failure)) if failure.code == failure::Code::NotAReplica as i32 => {
-                    return Err(AttemptError::RingChanged(0));
+                    return Err(AttemptError::Retry);
                 }
                 Ok(reply::Result::Failure(failure)) => last = Some(from_failure(failure)),
                 Err(PeerError::Overloaded) => {

@@ -129,7 +129,7 @@ impl Coordinator {
                         read[place] = Some(reading.shown(at, &answers));
                     }
                 }
-                Err(AttemptError::RingChanged(_) | AttemptError::Overdue(_)) => {}
+                Err(AttemptError::Retry | AttemptError::RingChanged(_) | AttemptError::Overdue(_)) => {}
                 // Any of several keys may be the reason: each is read by itself.
                 Err(AttemptError::Request(RequestError::Unavailable { .. })) if places.len() > 1 => {}
                 Err(AttemptError::Request(error)) => {

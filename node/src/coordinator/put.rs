@@ -124,8 +124,7 @@ impl Coordinator {
         let coordinated = self.in_time(async {
             match replica.coordinate(token, key, write, placement_epoch, decided, span).await {
                 Err(ReplicaError::OfTransactions) => Ok(None),
-                // It begins anew, as after a change of the ring.
-                Err(ReplicaError::Undecided) => Err(AttemptError::RingChanged(0)),
+                Err(ReplicaError::Undecided) => Err(AttemptError::Retry),
                 coordinated => Ok::<_, AttemptError>(Some(coordinated?)),
             }
         });
@@ -141,7 +140,7 @@ impl Coordinator {
         }
         // Those who have stored it may have told this node of a flush which, by its clock, is yet to come. The write begins anew.
         if replica.is_flushed(key, timestamp) {
-            return Err(AttemptError::RingChanged(0));
+            return Err(AttemptError::Retry);
         }
         Ok(Some(written))
     }
@@ -189,7 +188,7 @@ impl Coordinator {
             {
                 let written = self.coordinate_here(installed, key, write, options, timestamps.left(), true).await;
                 let written = written.map_err(|error| error.after_unknown())?;
-                written.ok_or(AttemptError::RingChanged(0))
+                written.ok_or(AttemptError::Retry)
             }
             // The same once more does no harm.
             Err(RequestError::Uncertain(missing)) => {

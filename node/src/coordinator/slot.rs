@@ -157,7 +157,7 @@ impl Coordinator {
         let (leader, request) = (std::slice::from_ref(leader), transaction.to_message(keys));
         let done = self.forward(&installed, leader, &keys[0], &request, repeatable).await?;
         // If it was lost before it was sent the request, another holder leads.
-        done.map(|done| done.outcome).ok_or(AttemptError::RingChanged(0))
+        done.map(|done| done.outcome).ok_or(AttemptError::Retry)
     }
 
     fn check_transaction(&self, keys: &[Bytes]) -> Result<(), RequestError> {
@@ -204,7 +204,7 @@ impl Coordinator {
     ) -> Result<Bytes, AttemptError> {
         if let Some(next) = self.stand_in(installed, slot(&keys[0])) {
             let done = self.forward(installed, &[next], &keys[0], &transaction.to_message(&keys), None).await?;
-            return done.map(|done| done.outcome).ok_or(AttemptError::RingChanged(0));
+            return done.map(|done| done.outcome).ok_or(AttemptError::Retry);
         }
         self.transact_here(keys, transaction).await
     }
@@ -253,7 +253,7 @@ impl Coordinator {
             let settles = batch.proposed.is_some() && !fault_injection::is("moved-batch-forgotten");
             let place = match self.place(slot, settles) {
                 Ok(Some(place)) => place,
-                Ok(None) => break AttemptError::RingChanged(0),
+                Ok(None) => break AttemptError::Retry,
                 Err(error) => break error.into(),
             };
             let error = match self.run_batch(&place, &mut lease, &mut batch).await {
@@ -269,6 +269,7 @@ impl Coordinator {
                 }
                 BallotError::Full(why, _) => break RequestError::DiskFull(why).into(),
                 _ if is_late => break unavailable("time ran out").into(),
+                BallotError::Failed(AttemptError::Retry) => {}
                 BallotError::Failed(AttemptError::RingChanged(epoch)) => _ = self.parts.ring.reached(epoch).await,
                 BallotError::Failed(_) => tokio::time::sleep(RETRY_PAUSE * 10).await,
                 BallotError::Differs => batch.reads_first = true,

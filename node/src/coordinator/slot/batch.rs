@@ -84,7 +84,7 @@ impl Coordinator {
             }
             // It did not take place, and will not.
             if !place.serves {
-                return Err(AttemptError::RingChanged(0).into());
+                return Err(AttemptError::Retry.into());
             }
         }
         let flushes = self.parts.replica.flushes();

@@ -30,7 +30,7 @@ impl Coordinator {
             }
             let _operation = self.parts.replica.begin_operation();
             let place = self.place(slot, false)?.filter(|place| place.placement_epoch == placement_epoch);
-            let place = place.ok_or(AttemptError::RingChanged(0))?;
+            let place = place.ok_or(AttemptError::Retry)?;
             // Taking over does it.
             lease.proposer = None;
             match Leader::begin(self, &place, &mut lease, true).await {
