@@ -13,7 +13,7 @@
 //! 3. *Decided.* Holders keep the batch beside the data until they hear that it is decided, with the next proposal at the latest.
 //!    Whoever reads one of its keys meanwhile is [held back](Record::undecided_item).
 //!
-//! Reading takes a round trip, which is left out [where it can be](Lists::lets_own_copies_do): the leader runs the program over its
+//! Reading takes a round trip, which is left out [where it can be](Lists::allows_own_copies): the leader runs the program over its
 //! own copies, and holders accept the batch only if theirs are the same. It accepts the batch itself only after another one has: else one
 //! that was away, and lacks something, could accept alone what others would finish for it after its end. If too many differ, the
 //! ballot has ended, and the next one reads.

@@ -58,7 +58,7 @@ impl Lists {
     /// Whether a batch may be computed from what the leader has, and be accepted by those who have the same: any two holders that
     /// do are more than half, and have what any two others were told. Of five holders, three can agree on what none should have.
     #[must_use]
-    pub fn lets_own_copies_do(&self) -> bool {
+    pub fn allows_own_copies(&self) -> bool {
         let [Accepting { list, least: 2, wanted: 2 }] = self.accepting.as_slice() else { return false };
         self.reading.1 == 2 && list.len() == 3
     }

@@ -29,12 +29,12 @@ pub(super) enum AttemptError {
 
 /// Why a ballot has ended.
 pub(super) enum BallotError {
-    /// It takes a new one: another leader has taken over, or a commit has failed here.
+    /// The leader has to prepare a higher one: another leader has taken over, or a commit has failed here.
     Overtaken,
-    /// The keys have to be read from others first, which have something else of them than this node, or of which a database was flushed.
+    /// The keys have to be read from a quorum first: other holders have other copies of them, or their database was flushed.
     Differs,
-    /// Too many disks are full, as one of them says. The second: whether a holder has accepted what was proposed.
-    Full(String, bool),
+    /// Too many disks are full. `why`: what one of the holders says. `is_accepted`: another one has accepted the batch.
+    DiskFull { why: String, is_accepted: bool },
     /// It could not go on.
     Failed(AttemptError),
 }
@@ -85,9 +85,9 @@ impl Timestamps {
 
     /// Those for a request that is sent now. If this is part of another one, some are left for what that does next.
     pub(super) fn send(&self, now: Hlc, limits: &Limits) -> Span {
-        let patience_ms = u64::try_from(forward_timeout(limits).as_millis()).unwrap_or(u64::MAX);
+        let timeout_ms = u64::try_from(forward_timeout(limits).as_millis()).unwrap_or(u64::MAX);
         let span = self.left();
-        let sent = span.first(now, patience_ms, patience_ms / 4);
+        let sent = span.first(now, timeout_ms, timeout_ms / 4);
         *self.0.lock() = Remaining { span, sent: sent.until };
         sent
     }

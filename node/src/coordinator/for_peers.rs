@@ -2,7 +2,7 @@
 
 use super::attempt::{AttemptError, Timestamps, failed, invalid};
 use super::forward::span_of;
-use super::slot::{Body, Transaction, list};
+use super::slot::{Body, Transaction, preference_list};
 use super::{Causality, Consistency, Coordinator, RequestError, Write};
 use crate::fault_injection;
 use crate::peers::{Handled, RequestHandler};
@@ -314,7 +314,8 @@ impl Coordinator {
         message: Transact,
     ) -> Result<reply::Result, reply::Result> {
         let Transact { keys, program, change, replicas, after, until, place } = message;
-        let serves = |key: &Bytes| installed.me.is_some_and(|me| list(installed, slot(key)).contains(&me));
+        let serves =
+            |key: &Bytes| installed.me.is_some_and(|me| preference_list(installed, slot(key)).contains(&me));
         if !keys.first().is_some_and(serves) {
             return Err(failed(failure::Code::NotAReplica, "this node does not serve the slot"));
         }

@@ -26,7 +26,7 @@ impl Coordinator {
     ) -> Result<Option<Box<Coordinated>>, AttemptError> {
         let (limits, placement_epoch) =
             (&self.parts.limits, installed.view.placement_epoch(installed.view.token(key)));
-        let patience = if repeatable.is_some() { forward_timeout(limits) } else { limits.request_timeout };
+        let limit = if repeatable.is_some() { forward_timeout(limits) } else { limits.request_timeout };
         let (mut last, mut may_be_done) = (None, false);
         let peers = members.iter().filter_map(|&member| self.parts.peers.by_index(member));
         let (mut peers, lost): (Vec<_>, Vec<_>) = peers.partition(|peer| peer.is_up());
@@ -36,7 +36,7 @@ impl Coordinator {
             if let Some(timestamps) = repeatable {
                 limit_to(&mut request, timestamps.send(self.parts.replica.now(), limits));
             }
-            let answer = tokio::time::timeout(patience, peer.request(key.clone(), placement_epoch, request)).await;
+            let answer = tokio::time::timeout(limit, peer.request(key.clone(), placement_epoch, request)).await;
             let answer = answer.unwrap_or(Err(PeerError::Lost));
             let is_open = leaves_open(&answer);
             may_be_done |= is_open;
@@ -96,7 +96,7 @@ pub(super) fn span_of(after: u64, until: u64) -> Span {
     Span { after: Hlc(after), until: Some(Hlc(until)).filter(|until| *until > Hlc::default()) }
 }
 
-/// The error for a request that was sent to nobody.
+/// The error for a request that could not be sent to any of these members.
 pub(super) fn unreachable(installed: &Installed, members: &[MemberIndex]) -> RequestError {
     let names: Vec<&str> = members.iter().map(|&member| installed.name(member)).collect();
     RequestError::Unavailable { got: 0, need: 1, missing: format!("{} (unreachable)", names.join(", ")) }

@@ -2,7 +2,7 @@
 //! leads transactions on the key, so it knows first what comes and goes.
 
 use super::Coordinator;
-use super::slot::list;
+use super::slot::preference_list;
 use annulus_proto::uuid_bytes;
 use annulus_proto::v1::{Stored, Wait, reply, request::Operation, wait};
 use annulus_redis::available_items;
@@ -66,7 +66,7 @@ impl Coordinator {
         let is_up = |member: &&MemberIndex| installed.me == Some(**member) || peer(**member).is_some();
         let mut keepers: BTreeMap<MemberIndex, Vec<wait::Awaited>> = BTreeMap::new();
         for Awaited { key, what } in awaited.iter().cloned() {
-            let Some(&keeper) = list(&installed, slot(&key)).iter().find(is_up) else { return false };
+            let Some(&keeper) = preference_list(&installed, slot(&key)).iter().find(is_up) else { return false };
             keepers.entry(keeper).or_default().push(wait::Awaited { key, what });
         }
         let PlaceInLine { since_ms, number } = place;

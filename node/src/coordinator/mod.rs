@@ -5,7 +5,6 @@
 //! writes in one step, such as INCR, goes to the leader of the key's hash slot (`slot`).
 
 mod attempt;
-mod copies;
 mod figures;
 mod flush;
 mod for_peers;
@@ -21,13 +20,14 @@ mod read_leases;
 mod replicate;
 mod scan;
 mod slot;
+mod tracking;
 
-pub use copies::tell_of_changes;
 pub use figures::Figures;
 pub use line::call_who_waits;
 pub(crate) use metrics::NodeMetrics;
 pub use notify::{notify_of_gone_keys, tell_who_listens};
 pub use slot::{Slots, recover_pending_transactions};
+pub use tracking::tell_of_changes;
 
 use crate::config::Limits;
 use crate::peers::Peers;

@@ -1,4 +1,8 @@
-//! A write, from the client's request to the quorum's word.
+//! A plain write, from the client's request until a quorum has it.
+//!
+//! A replica of the key coordinates it: it stores the new object (`replica/update.rs`) and sends it to the other holders (`replicate`). A
+//! node that is no replica forwards the write to one, and to the next with a later span of timestamps if that does not answer
+//! (`dynamo::hlc::Span`). A value that a transaction has written is replaced in a transaction.
 
 use super::attempt::{AttemptError, Timestamps, forward_timeout};
 use super::forward::unreachable;
@@ -17,8 +21,8 @@ use std::sync::Arc;
 use tokio::time::timeout;
 
 impl Coordinator {
-    /// Coordinates the write here if this node is a replica of the key, else has a replica do it. As long as there is any, so does
-    /// a node whose disk is full, and one that is still being filled: it does not know what the write takes the place of.
+    /// Coordinates the write here if this node is a replica of the key, else forwards it to one. A replica forwards it too, if another one can
+    /// be reached, while its disk is full or it is still being filled: then it does not know what the write replaces.
     pub(super) async fn write(
         &self,
         key: &Bytes,
@@ -48,7 +52,7 @@ impl Coordinator {
         let serves = installed.me.is_some_and(|me| placement.serves(me));
         if !serves || !self.parts.replica.committer().has_room() {
             let (holders, message) = (placement.holders(), to_message(write, options));
-            // Of one with a context the second value would stand beside the first.
+            // A write with a context is not sent twice: the second value would become a sibling of the first.
             let is_repeatable =
                 write.causality == Causality::Overwrite || fault_injection::is("context-write-sent-again");
             let repeatable = is_repeatable.then_some(timestamps);
@@ -61,8 +65,8 @@ impl Coordinator {
                     let context = context.map_err(undecodable)?;
                     return Ok(Written { timestamp, context, existed: done.existed });
                 }
-                // The removal of deleted keys waits for members alone, so what another program had others keep could
-                // bring them back.
+                // No replica has answered. A guest gives up: the removal of tombstones waits only for members, so its hints could
+                // bring deleted keys back. A holder coordinates the write after all, and another member leaves it with fallbacks.
                 None if installed.me.is_none() => return Err(unreachable(&installed, &holders).into()),
                 None if installed.me.is_some_and(|me| placement.names(me)) => {}
                 None => {
@@ -90,7 +94,8 @@ impl Coordinator {
         }
     }
 
-    /// `None`: transactions have written what it replaces, and it is not to be written `despite_transactions`.
+    /// Stores a write here and sends it to the other holders. `None`: nothing was stored, since a transaction has written the key; that is not
+    /// checked `despite_transactions`.
     async fn coordinate_here(
         &self,
         installed: &Arc<Installed>,
@@ -103,7 +108,7 @@ impl Coordinator {
         let token = installed.view.token(key);
         let placement_epoch = installed.view.placement_epoch(token);
         let replica = &self.parts.replica;
-        let decided = match write.causality {
+        let failed_commits_before = match write.causality {
             Causality::Overwrite if despite_transactions => None,
             // What a transaction has written, or may have, is replaced by another one.
             Causality::Overwrite => {
@@ -113,7 +118,7 @@ impl Coordinator {
                 }
                 Some(failed_commits)
             }
-            // Beside what is here after a while: too few holders may be there to decide it.
+            // It waits for an undecided batch only for a while, and then becomes a sibling: too few holders may be there to decide.
             Causality::Context(_) => {
                 let _ = replica.wait_until_readable(key).await;
                 None
@@ -122,7 +127,7 @@ impl Coordinator {
         let (operation, failed_commits) = (replica.begin_operation(), replica.failed_commits());
         // It waits only if the commit queue is full.
         let coordinated = self.in_time(async {
-            match replica.coordinate(token, key, write, placement_epoch, decided, span).await {
+            match replica.coordinate(token, key, write, placement_epoch, failed_commits_before, span).await {
                 Err(ReplicaError::OfTransactions) => Ok(None),
                 Err(ReplicaError::Undecided) => Err(AttemptError::Retry),
                 coordinated => Ok::<_, AttemptError>(Some(coordinated?)),
@@ -135,10 +140,10 @@ impl Coordinator {
         let replication = Replication::begin(self, installed, key.clone(), encoded, options, durable, operation);
         replication.wait_for_quorum().await?;
         if replica.failed_commits() != failed_commits && !fault_injection::is("own-failure-forgotten") {
-            // It may be at other holders alone.
+            // The write may be at other holders only, so this node must not read alone.
             replica.read_leases.drop_all();
         }
-        // Those who have stored it may have told this node of a flush which, by its clock, is yet to come. The write begins anew.
+        // The holders may have told this node of a FLUSHDB with a later timestamp, which would hide the write.
         if replica.is_flushed(key, timestamp) {
             return Err(AttemptError::Retry);
         }

@@ -3,7 +3,10 @@
 //! One holder leads the slot: the first of the partition's list that can be reached, so that holders do not get in each other's
 //! way. Others hand their transactions to it, and when it is away the next one takes over. What waits for the slot is carried out
 //! together, as a [batch]: one transaction after the other in memory, and what they write is decided as one. The [leader] asks the
-//! other [holders] for that, and what it leaves [undecided] is decided by them.
+//! other [holders] for that, and what it leaves [undecided] is decided by them. The protocol is `CASPaxos`, see `dynamo::transaction`.
+//!
+//! Clients are answered once a quorum has accepted the batch. They do not wait until it is merged into the data: a holder that accepts a
+//! batch has synced it, in the record of the slot (`replica/transaction.rs`).
 
 mod batch;
 mod copies;
@@ -53,7 +56,7 @@ pub(super) struct Transaction {
     pub(super) replicas: Option<u8>,
     /// Which timestamps it may give, if it is a change.
     pub(super) span: Span,
-    /// Where the client stands in line that was called for it.
+    /// Of a blocked client that was woken, as by BLPOP: its position in the wait queue.
     pub(super) standing: Option<Standing>,
 }
 
@@ -93,7 +96,7 @@ impl Default for Slots {
 
 impl Slot {
     /// The transactions that share the next batch. Those of clients that have given up are left out.
-    fn next(&self) -> Vec<QueuedTransaction> {
+    fn take_batch(&self) -> Vec<QueuedTransaction> {
         let mut waiting = self.waiting.lock();
         let (mut bytes, mut seen) = (0, HashSet::new());
         let shared = waiting.iter().take(SHARED_MAX).take_while(|request| {
@@ -125,7 +128,8 @@ impl Coordinator {
         timeout(limit, attempts).await.unwrap_or_else(|_| Err(uncertain(RequestError::TimedOut(limit))))
     }
 
-    /// `repeatable`: a write, which another leader may be asked for, too.
+    /// One attempt, at the first holder that can be reached. `repeatable`: the transaction is a plain write, which may be sent again with
+    /// later timestamps.
     pub(super) async fn try_transaction(
         &self,
         keys: &[Bytes],
@@ -137,7 +141,7 @@ impl Coordinator {
         let peer = |member: &MemberIndex| self.parts.peers.by_index(*member);
         let is_up = |member: &&MemberIndex| here(member) || peer(member).is_some_and(|peer| peer.is_up());
         let is_expected = |member: &&MemberIndex| peer(member).is_some_and(|peer| peer.is_expected());
-        let holders = list(&installed, slot(&keys[0]));
+        let holders = preference_list(&installed, slot(&keys[0]));
         let Some(leader) = holders.iter().find(is_up).or_else(|| holders.iter().find(is_expected)) else {
             return Err(unreachable(&installed, holders).into());
         };
@@ -163,8 +167,8 @@ impl Coordinator {
     fn check_transaction(&self, keys: &[Bytes]) -> Result<(), RequestError> {
         let first =
             keys.first().ok_or_else(|| RequestError::Invalid(String::from("a transaction needs a key")))?;
-        let place = slot(first);
-        if keys.len() > KEYS_MAX || keys.iter().any(|key| slot(key) != place) {
+        let first_slot = slot(first);
+        if keys.len() > KEYS_MAX || keys.iter().any(|key| slot(key) != first_slot) {
             return Err(RequestError::Invalid(String::from("the keys of a transaction are few and of one slot")));
         }
         keys.iter().try_for_each(|key| self.check_key(key))
@@ -183,14 +187,13 @@ impl Coordinator {
         Ok(bytes)
     }
 
-    /// Who leads a slot in the place of this node, if the disk is full here: the next holder, which has what this one cannot accept. `None`:
-    /// this node leads.
+    /// The holder that leads a slot while the disk is full here: the next one, which has what this one cannot accept. `None`: this node leads.
     pub(super) fn stand_in(&self, installed: &Installed, slot: u16) -> Option<MemberIndex> {
         if self.parts.replica.committer().has_room() {
             return None;
         }
         // Of those behind this one, so that nothing comes back.
-        let mut holders = list(installed, slot).iter().copied();
+        let mut holders = preference_list(installed, slot).iter().copied();
         holders.find(|&member| installed.me == Some(member));
         holders.find(|&member| self.parts.peers.by_index(member).is_some_and(|peer| peer.is_up()))
     }
@@ -209,6 +212,7 @@ impl Coordinator {
         self.transact_here(keys, transaction).await
     }
 
+    /// Queues a transaction for the next batch of its slot, and waits for its reply.
     async fn transact_here(&self, mut keys: Vec<Bytes>, transaction: Transaction) -> Result<Bytes, AttemptError> {
         keys.sort_unstable();
         keys.dedup();
@@ -240,10 +244,11 @@ impl Coordinator {
         reply.await.unwrap_or_else(|_| Err(uncertain("this node is ending").into()))
     }
 
-    /// Carries out what waits for a slot, as much as fits a batch.
+    /// Runs one batch of the transactions that wait for a slot, and answers them. A ballot that is lost is followed by a higher one, until
+    /// the time of the batch is up.
     async fn lead(&self, slot: u16) {
         let mut lease = self.slot(slot).lease.lock().await;
-        let requests = self.slot(slot).next();
+        let requests = self.slot(slot).take_batch();
         if requests.is_empty() {
             return;
         }
@@ -251,12 +256,12 @@ impl Coordinator {
         let mut overtaken = 0;
         let error = loop {
             let settles = batch.proposed.is_some() && !fault_injection::is("moved-batch-forgotten");
-            let place = match self.place(slot, settles) {
-                Ok(Some(place)) => place,
+            let placement = match self.slot_placement(slot, settles) {
+                Ok(Some(placement)) => placement,
                 Ok(None) => break AttemptError::Retry,
                 Err(error) => break error.into(),
             };
-            let error = match self.run_batch(&place, &mut lease, &mut batch).await {
+            let error = match self.run_batch(&placement, &mut lease, &mut batch).await {
                 Ok(replies) => return self.answer(slot, batch, replies),
                 Err(error) => error,
             };
@@ -267,7 +272,7 @@ impl Coordinator {
                 {
                     break error;
                 }
-                BallotError::Full(why, _) => break RequestError::DiskFull(why).into(),
+                BallotError::DiskFull { why, .. } => break RequestError::DiskFull(why).into(),
                 _ if is_late => break unavailable("time ran out").into(),
                 BallotError::Failed(AttemptError::Retry) => {}
                 BallotError::Failed(AttemptError::RingChanged(epoch)) => _ = self.parts.ring.reached(epoch).await,
@@ -318,7 +323,7 @@ impl Transaction {
             Body::Change(change) => (Bytes::new(), Some(change.encode())),
         };
         let replicas = self.replicas.unwrap_or(0).into();
-        let place = self.standing.map(|(since_ms, (node, number))| Wait {
+        let wait = self.standing.map(|(since_ms, (node, number))| Wait {
             since_ms,
             node: uuid_bytes(node),
             number,
@@ -329,7 +334,7 @@ impl Transaction {
             program,
             change,
             replicas,
-            place,
+            place: wait,
             after: self.span.after.0,
             until: self.span.until.unwrap_or_default().0,
         })
@@ -353,6 +358,6 @@ fn unavailable(why: &str) -> RequestError {
 }
 
 /// The list that serves a slot.
-pub(super) fn list(installed: &Installed, slot: u16) -> &[MemberIndex] {
+pub(super) fn preference_list(installed: &Installed, slot: u16) -> &[MemberIndex] {
     &installed.placement(slot_token(slot)).preference
 }

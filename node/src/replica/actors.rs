@@ -1,4 +1,8 @@
 //! Which actor a new dot is given, so that no dot is ever issued twice (Riak's kv679).
+//!
+//! An actor is an incarnation and a *birth*. A node takes a new birth for each key that it has no trustworthy state for: not found here, last
+//! written before this start, or dropped since. Otherwise a node that crashed between sending and syncing a write would give its dot to
+//! another one.
 
 use crate::fault_injection;
 use crate::storage::{ActorIds, Committer, EngineError};
@@ -76,7 +80,7 @@ impl Actors {
 
     /// Of a key that was dropped as a leftover, or whose deletion was collected, nothing is known here any more; but a
     /// replica that has missed it, or a client with an old context, may bring back an actor of this node, and how far
-    /// it had counted nobody can tell. It is not continued, nor is any other birth of its hash slot until now, which
+    /// it had counted is unknown. It is not continued, nor is any other birth of its hash slot until now, which
     /// does no harm.
     pub(super) fn invalidate_actor(&self, token: Token, mine: Option<&Object>, incoming: &Object) {
         let Some(theirs) = self.own(token, incoming) else { return };

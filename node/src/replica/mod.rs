@@ -1,7 +1,11 @@
 //! What this node holds: objects of the partitions that list it, and hints for other members.
 //!
 //! Every change of an object goes through [`Replica::merge`] (another replica's state), [`Replica::coordinate`] (a
-//! client's write, which gets a dot here) or [`Replica::answer`] (transactions). All check the ring's fence under the lock of the key.
+//! client's write, which gets a dot here) or [`Replica::answer`] (transactions). All check under the lock of the key that the
+//! request's epoch is the partition's, then `objects` queues the change for the committer, which syncs it.
+//!
+//! A change can be read before it is durable, and is taken back if its commit fails. So code that must not build on such a change notes
+//! [`Replica::failed_commits`] before it reads, and begins anew if that number has grown afterwards.
 
 mod actors;
 mod changes;
@@ -72,7 +76,7 @@ pub struct Replica {
     pub lines: Lines,
     /// Keys that change.
     pub changes: Changes,
-    /// By which this node, or others, read keys alone.
+    /// Leases by which this node, or others, read keys without a quorum.
     pub read_leases: ReadLeases,
     records: Records,
     ring: Arc<RingState>,

@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
-/// Slots share what wakes those who wait for them.
+/// Slots share so many notifiers for the tasks that wait for a decision.
 const WAKERS: usize = 256;
 /// What a record takes besides the keys and objects of its batch, about.
 const RECORD_BYTES: usize = 256;
@@ -64,7 +64,7 @@ impl Records {
         Ok(looked??)
     }
 
-    /// Has those go on who wait for the slot, unless its last batch is undecided.
+    /// Wakes the tasks that wait for the slot, unless its last batch is undecided.
     fn unmark_if_decided(&self, slot: u16) -> Result<(), ReplicaError> {
         self.look(slot, |record| {
             if record.undecided().is_none() {
@@ -87,14 +87,14 @@ impl Records {
         }
     }
 
-    /// Has those look again who wait for a batch on the slot.
+    /// Wakes the tasks that wait for a batch on the slot.
     fn wake(&self, slot: u16) {
         self.decided[usize::from(slot) % WAKERS].notify_waiters();
     }
 }
 
 impl Replica {
-    /// Answers a leader of transactions, if it means the same lists. The answer may be given once the second has
+    /// Answers a leader of transactions, if it means the same lists. The answer may be given once the [`Submitted`] has
     /// resolved; `None`: at once.
     ///
     /// # Errors

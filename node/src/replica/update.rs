@@ -112,12 +112,12 @@ impl Replica {
         Ok(Some((encoded, weights)))
     }
 
-    /// Coordinates a client's write as a replica: discards what it replaces, gives it a dot, queues the result. The second resolves when
-    /// this node's own copy is durable.
+    /// Coordinates a client's write as a replica: discards what it replaces, gives it a dot, queues the result. The [`Submitted`]
+    /// resolves when this node's own copy is durable.
     ///
-    /// `decided`: how many commits had failed when [no transaction that writes the key was undecided](Replica::wait_until_readable). The
-    /// write is refused if one has written what is here, or if more commits have failed since: what one has written may have been taken
-    /// back. `None`: it is written in any case. `span`: which timestamps it may get.
+    /// `failed_commits_before`: their number when the caller saw that [no undecided batch](Replica::wait_until_readable) writes the key. The
+    /// write is refused if a transaction has written the key, or if more commits have failed since. `None`: it is written in any case.
+    /// `span`: which timestamps it may get.
     ///
     /// # Errors
     /// [`ReplicaError`]; nothing was stored.
@@ -127,20 +127,20 @@ impl Replica {
         key: &[u8],
         write: &Write,
         placement_epoch: u64,
-        decided: Option<u64>,
+        failed_commits_before: Option<u64>,
         span: Span,
     ) -> Result<(Coordinated, Submitted), ReplicaError> {
         let reservation = self.committer().reserve(write_bytes(key, write)).await?;
         // What is written in spite of an undecided batch is to stay, even if that batch is decided later.
-        let undecided = if decided.is_none() { self.undecided_timestamp(token, key)? } else { None };
+        let undecided = if failed_commits_before.is_none() { self.undecided_timestamp(token, key)? } else { None };
         let (written, durable) = self.objects.update(storage_key(token, key), reservation, |current| {
             self.admit(token, placement_epoch)?;
             let current_len = current.as_ref().map_or(0, Bytes::len);
             let before = current.map(Object::decode).transpose()?;
-            if decided.is_some() && before.as_ref().is_some_and(Object::is_of_transactions) {
+            if failed_commits_before.is_some() && before.as_ref().is_some_and(Object::is_of_transactions) {
                 return Err(ReplicaError::OfTransactions);
             }
-            if decided.is_some_and(|failed_commits| failed_commits != self.failed_commits()) {
+            if failed_commits_before.is_some_and(|failed_commits| failed_commits != self.failed_commits()) {
                 return Err(ReplicaError::Undecided);
             }
             let result = self.replace(token, key, before.as_ref(), undecided, write, span)?;

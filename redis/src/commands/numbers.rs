@@ -13,20 +13,20 @@ use dynamo::object::{Change, Condition, Expiry, Refusal};
 const FRACTION_DIGITS: u32 = 17;
 
 /// `INCR key`, `DECR key`
-pub(crate) async fn step(store: &Store<'_>, key: &Bytes, by: i64) -> Result<Reply, CommandError> {
+pub(crate) async fn increment(store: &Store<'_>, key: &Bytes, by: i64) -> Result<Reply, CommandError> {
     Ok(Reply::Integer(store.number(key, Change::Increment { by }).await?))
 }
 
 /// `INCRBY key number`
 pub(crate) async fn incrby(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    step(store, &arguments[1], integer(&arguments[2]).ok_or(CommandError::NotInteger)?).await
+    increment(store, &arguments[1], integer(&arguments[2]).ok_or(CommandError::NotInteger)?).await
 }
 
 /// `DECRBY key number`
 pub(crate) async fn decrby(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let by = integer(&arguments[2]).ok_or(CommandError::NotInteger)?;
     let by = by.checked_neg().ok_or(CommandError::Fixed("ERR decrement would overflow"))?;
-    step(store, &arguments[1], by).await
+    increment(store, &arguments[1], by).await
 }
 
 /// `INCRBYFLOAT key number`, in a transaction.

@@ -51,7 +51,7 @@ impl World {
         let here = coordinator.proposer.take().filter(|(_, begun)| *begun == epoch);
         let (proposer, doing) = match here {
             Some((proposer, _))
-                if own_copies_do && lists.lets_own_copies_do() && !coordinator.queue[0].writes.is_empty() =>
+                if own_copies_do && lists.allows_own_copies() && !coordinator.queue[0].writes.is_empty() =>
             {
                 coordinator.proposer = Some((proposer, epoch));
                 return self.run_over_own_copies(node);

@@ -1,4 +1,7 @@
 //! A batch of transactions, from reading their keys to having decided what they write.
+//!
+//! The leader runs them over its own copies of the keys. It reads the keys from a quorum first if other holders turn out to have other
+//! copies, after a pause, with other than three replicas, and while lists change.
 
 use super::copies::{Copies, is_content_addressed};
 use super::holders::SlotPlacement;
@@ -37,28 +40,36 @@ pub(super) struct Batch {
 
 /// What a batch has written.
 pub(super) struct Proposed {
-    /// By which actor.
+    /// The actor of its writes.
     actor: Actor,
-    /// Its keys, and how far they take the actor.
+    /// Its keys, each with the actor's progress after the write.
     written: BTreeMap<Bytes, (u64, Hlc)>,
     /// What to answer once it is decided.
     replies: Vec<Reply>,
-    /// Whether more replicas must have it than that takes.
-    is_exacting: bool,
+    /// Whether the client asked for more replicas than a decision takes.
+    needs_more_than_quorum: bool,
+}
+
+/// Where a leader reads the keys of a batch.
+#[derive(Clone, Copy, PartialEq)]
+enum ReadFrom {
+    /// This saves a round trip. Other holders accept the batch only if their copies are the same.
+    OwnCopies,
+    Quorum,
 }
 
 /// Transactions that have run in memory.
 struct Run {
     copies: Arc<Copies>,
     /// Hashes of what was read at this node alone, for other holders to compare. `None`: a quorum was asked.
-    own: Option<Vec<(Bytes, u64)>>,
+    own_hashes: Option<Vec<(Bytes, u64)>>,
     written: BTreeSet<Bytes>,
-    /// By which they are written. It has stood still since before anything was read.
+    /// Gives the writes their timestamps. It was stopped before anything was read.
     clock: Clock,
-    /// When the last of them was.
+    /// Timestamp of the last write.
     newest: Option<Hlc>,
     replies: Vec<Reply>,
-    /// Of what was written and answered.
+    /// Size of all writes and replies.
     bytes: usize,
 }
 
@@ -67,47 +78,48 @@ impl Coordinator {
     /// in the next one.
     pub(super) async fn run_batch(
         &self,
-        place: &SlotPlacement,
+        placement: &SlotPlacement,
         lease: &mut Lease,
         batch: &mut Batch,
     ) -> Result<Vec<Reply>, BallotError> {
-        let mut leader = Leader::begin(self, place, lease, batch.proposed.is_some()).await?;
+        let mut leader = Leader::begin(self, placement, lease, batch.proposed.is_some()).await?;
+        // An earlier ballot was lost after it had proposed this batch. The objects tell whether it was decided.
         if let Some(proposed) = &batch.proposed {
             let objects = leader.read(proposed.written.keys().cloned().collect()).await?;
             let is_decided = proposed.is_part_of(&objects);
             if let Some(proposed) = batch.proposed.take().filter(|_| is_decided) {
-                if proposed.is_exacting {
+                if proposed.needs_more_than_quorum {
                     return Err(uncertain("too few replicas have answered").into());
                 }
                 leader.keep_lease();
                 return Ok(proposed.replies);
             }
             // It did not take place, and will not.
-            if !place.serves {
+            if !placement.serves {
                 return Err(AttemptError::Retry.into());
             }
         }
         let flushes = self.parts.replica.flushes();
-        let replicas = leader.exacting(batch.requests[0].transaction.replicas);
-        let mut run = Run::new(self.parts.replica.clone(), None);
+        let replicas = leader.replicas_above_quorum(batch.requests[0].transaction.replicas);
+        let mut run = Run::new(self.parts.replica.clone(), ReadFrom::Quorum);
         if !batch.reads_first && replicas.is_none() && leader.may_use_own_copies() {
-            match self.run_all(&mut leader, batch, Some(Vec::new())).await {
+            match self.run_all(&mut leader, batch, ReadFrom::OwnCopies).await {
                 Err(BallotError::Differs) => {}
                 ran => run = ran?,
             }
         }
-        // Whoever writes nothing has to know all the same that others have nothing newer.
+        // The batch has not run yet, or has only read: without a proposal no holder compares its copies, so a quorum is asked.
         if run.written.is_empty() {
-            run = self.run_all(&mut leader, batch, None).await?;
+            run = self.run_all(&mut leader, batch, ReadFrom::Quorum).await?;
         }
-        let Run { copies, own, written, newest, replies, .. } = run;
+        let Run { copies, own_hashes, written, newest, replies, .. } = run;
         if written.is_empty() {
             leader.keep_lease();
             return Ok(replies);
         }
-        // So that a flush of which this node is told from now on is later.
+        // The clock passes these writes, so that a FLUSHDB that arrives from now on is later than they are.
         newest.into_iter().for_each(|newest| self.parts.replica.observe(newest));
-        // It may have been computed from what is gone.
+        // A database was flushed meanwhile: the writes may have been computed from keys that are gone.
         if self.parts.replica.flushes() != flushes {
             return Err(BallotError::Differs);
         }
@@ -115,10 +127,10 @@ impl Coordinator {
         let objects: Vec<(Bytes, Object)> = written.iter().filter_map(|key| objects.remove_entry(key)).collect();
         let written = objects.iter().map(|(key, object)| (key.clone(), object.progress_of(actor))).collect();
         let items = objects.into_iter().map(|(key, object)| Item { key, object: object.encode() }).collect();
-        batch.proposed = Some(Proposed { actor, written, replies, is_exacting: replicas.is_some() });
-        let decided = leader.decide(items, own, replicas.unwrap_or(0)).await;
-        if let Err(BallotError::Full(_, false)) = decided {
-            // It never will be.
+        batch.proposed = Some(Proposed { actor, written, replies, needs_more_than_quorum: replicas.is_some() });
+        let decided = leader.decide(items, own_hashes, replicas.unwrap_or(0)).await;
+        if let Err(BallotError::DiskFull { is_accepted: false, .. }) = decided {
+            // No holder has it, so it will never be decided.
             batch.proposed = None;
         }
         decided?;
@@ -126,13 +138,8 @@ impl Coordinator {
     }
 
     /// Runs transactions one after the other, each over what those before it have left.
-    async fn run_all(
-        &self,
-        leader: &mut Leader<'_>,
-        batch: &Batch,
-        own: Option<Vec<(Bytes, u64)>>,
-    ) -> Result<Run, BallotError> {
-        let mut run = Run::new(self.parts.replica.clone(), own);
+    async fn run_all(&self, leader: &mut Leader<'_>, batch: &Batch, from: ReadFrom) -> Result<Run, BallotError> {
+        let mut run = Run::new(self.parts.replica.clone(), from);
         run.read(leader, batch.requests.iter().flat_map(|request| &request.keys).cloned().collect()).await?;
         for request in &batch.requests {
             let is_alike = request.transaction.replicas == batch.requests[0].transaction.replicas;
@@ -184,7 +191,7 @@ impl Coordinator {
                 Ran::NeedsKeys(more) => more,
             };
             // A page that is asked for is here in another state than its collection names, or not at all.
-            if run.own.is_some() && more.iter().any(is_content_addressed) {
+            if run.own_hashes.is_some() && more.iter().any(is_content_addressed) {
                 return Err(BallotError::Differs);
             }
             if more.iter().any(|key| run.copies.objects.lock().contains_key(key)) {
@@ -226,7 +233,7 @@ impl Batch {
 
     /// Whether a failure leaves open if it is decided, and the next ballot can tell.
     pub(super) fn may_be_found_decided(&self) -> bool {
-        self.proposed.as_ref().is_some_and(|proposed| !proposed.is_exacting)
+        self.proposed.as_ref().is_some_and(|proposed| !proposed.needs_more_than_quorum)
     }
 }
 
@@ -241,15 +248,17 @@ impl Proposed {
 }
 
 impl Run {
-    fn new(replica: Arc<Replica>, own: Option<Vec<(Bytes, u64)>>) -> Self {
+    fn new(replica: Arc<Replica>, from: ReadFrom) -> Self {
+        let own_hashes = (from == ReadFrom::OwnCopies).then(Vec::new);
         let (clock, written, replies) = (replica.stopped_clock(), BTreeSet::new(), Vec::new());
-        Self { copies: Arc::new(Copies::new(replica)), own, written, clock, newest: None, replies, bytes: 0 }
+        let copies = Arc::new(Copies::new(replica));
+        Self { copies, own_hashes, written, clock, newest: None, replies, bytes: 0 }
     }
 
     /// Reads keys from a quorum, or here.
     async fn read(&mut self, leader: &mut Leader<'_>, keys: BTreeSet<Bytes>) -> Result<(), BallotError> {
         self.copies.replica.announced_flushes().wait(keys.iter()).await;
-        let objects = match &mut self.own {
+        let objects = match &mut self.own_hashes {
             None => leader.read(keys).await?,
             Some(own) => {
                 let copies = keys.iter().map(|key| self.copies.own(key));

@@ -1,6 +1,6 @@
 //! The holders of a slot: how a leader asks them, and how this node answers as one.
 
-use super::list;
+use super::preference_list;
 use crate::coordinator::attempt::{AttemptError, BallotError, failed, invalid};
 use crate::coordinator::{Coordinator, RequestError};
 use crate::fault_injection;
@@ -36,7 +36,7 @@ impl SlotPlacement {
         Operation::Ballot(Ballot { slot: self.slot.into(), message: message.encode(), now })
     }
 
-    /// Who must agree.
+    /// The holders that must agree.
     pub(super) fn lists(&self) -> Lists {
         let placement = self.installed.placement(slot_token(self.slot));
         let mut lists = Lists::of(self.installed.view.ring(), placement);
@@ -49,18 +49,19 @@ impl SlotPlacement {
 }
 
 impl Coordinator {
-    /// Where this node can lead a slot. `None`: it is not in the list that serves. Then it can only `settle` what it has proposed before.
-    pub(super) fn place(&self, slot: u16, settles: bool) -> Result<Option<SlotPlacement>, RequestError> {
+    /// Where this node can lead a slot. `None`: it is not in the list that serves. If it `settles`, it leads all the
+    /// same, to find out what became of a batch that it has proposed.
+    pub(super) fn slot_placement(&self, slot: u16, settles: bool) -> Result<Option<SlotPlacement>, RequestError> {
         let installed = self.installed()?;
-        let serves = installed.me.is_some_and(|me| list(&installed, slot).contains(&me));
+        let serves = installed.me.is_some_and(|me| preference_list(&installed, slot).contains(&me));
         let placement_epoch = installed.view.placement_epoch(slot_token(slot));
         Ok((serves || settles).then_some(SlotPlacement { installed, slot, placement_epoch, serves }))
     }
 
-    /// Asks all holders, until enough have answered.
-    pub(super) async fn ask(
+    /// Sends the proposer's messages to all holders and passes their answers to it, until it has a result.
+    pub(super) async fn ask_holders(
         &self,
-        place: &SlotPlacement,
+        placement: &SlotPlacement,
         highest: &mut BallotNumber,
         proposer: &mut Proposer,
     ) -> Result<Step, BallotError> {
@@ -69,7 +70,10 @@ impl Coordinator {
             // For each question: answers to both of a ballot may wait for slow disks.
             let until = Instant::now() + self.parts.limits.replica_timeout * 2;
             let question = proposer.question();
-            let asked = proposer.messages().into_iter().map(|(member, message)| self.tell(place, member, message));
+            let asked = proposer
+                .messages()
+                .into_iter()
+                .map(|(member, message)| self.ask_holder(placement, member, message));
             let mut answers: FuturesUnordered<_> = asked.collect();
             let (mut disk_full, mut is_open) = (None, false);
             let step = loop {
@@ -94,13 +98,13 @@ impl Coordinator {
                         }
                         _ => PeerError::Protocol.to_string(),
                     };
-                    missing.push(format!("{} ({why})", place.installed.name(member)));
+                    missing.push(format!("{} ({why})", placement.installed.name(member)));
                 });
                 match proposer.on_reply(question, member, answer.ok()) {
                     Step::Waiting => {}
                     // Whether any has accepted it is known soon.
                     Step::Failed { .. } if disk_full.is_some() && !answers.is_empty() => {}
-                    Step::AcceptHere(me, message) => answers.push(self.tell(place, me, message)),
+                    Step::AcceptHere(me, message) => answers.push(self.ask_holder(placement, me, message)),
                     step => break step,
                 }
             };
@@ -114,7 +118,7 @@ impl Coordinator {
                 Step::Failed { .. } if proposer.has_differed() => return Err(BallotError::Differs),
                 Step::Failed { got, need } => {
                     if let Some(why) = disk_full.filter(|_| newer.is_none() && !is_open) {
-                        return Err(BallotError::Full(why, got > 0));
+                        return Err(BallotError::DiskFull { why, is_accepted: got > 0 });
                     }
                     let error = RequestError::Unavailable { got, need, missing: missing.join(", ") };
                     return Err(newer.map_or(error.into(), AttemptError::RingChanged).into());
@@ -123,20 +127,20 @@ impl Coordinator {
         }
     }
 
-    /// Tells a holder, which may be this node, and waits for its answer. An error: what it replied instead.
-    async fn tell(
+    /// Asks a holder, which may be this node, and waits for its answer. An error: what it replied instead.
+    async fn ask_holder(
         &self,
-        place: &SlotPlacement,
+        placement: &SlotPlacement,
         member: MemberIndex,
         message: Message,
     ) -> (MemberIndex, Result<Answer, reply::Result>) {
-        if place.installed.me == Some(member) {
-            return (member, self.answer_here(place, message).await);
+        if placement.installed.me == Some(member) {
+            return (member, self.answer_here(placement, message).await);
         }
         let answer = match self.parts.peers.by_index(member) {
             Some(peer) => {
-                let ballot = || place.ballot(&message, self.parts.replica.now());
-                let ask = || peer.request(Bytes::new(), place.placement_epoch, ballot());
+                let ballot = || placement.ballot(&message, self.parts.replica.now());
+                let ask = || peer.request(Bytes::new(), placement.placement_epoch, ballot());
                 match ask().await {
                     // A holder that has heard it before says the same again. If it refuses, it may have accepted it all the same.
                     Err(PeerError::Lost) => match ask().await {
@@ -160,9 +164,9 @@ impl Coordinator {
         (member, answer)
     }
 
-    async fn answer_here(&self, place: &SlotPlacement, message: Message) -> Result<Answer, reply::Result> {
+    async fn answer_here(&self, placement: &SlotPlacement, message: Message) -> Result<Answer, reply::Result> {
         let coordinator = self.clone();
-        let (slot, placement_epoch) = (place.slot, place.placement_epoch);
+        let (slot, placement_epoch) = (placement.slot, placement.placement_epoch);
         let operation = self.parts.replica.begin_operation();
         // A task, since others may answer sooner, and what was begun here is to be ended all the same.
         let answered = tokio::spawn(async move {
@@ -179,7 +183,7 @@ impl Coordinator {
         }
     }
 
-    /// Answers a leader as a holder of its slot. The second of the answer: see [`Replica::answer`].
+    /// Answers a leader as a holder of its slot. The answer may be sent once the write that comes with it is durable: see [`Replica::answer`].
     ///
     /// [`Replica::answer`]: crate::replica::Replica::answer
     pub(in crate::coordinator) async fn answer_as_holder(
@@ -201,7 +205,7 @@ impl Coordinator {
             Message::Read { .. } | Message::Decided(_) => None,
         };
         let answer = self.parts.replica.answer(slot, message, placement_epoch).await?;
-        // Else a batch could be decided of which a reader has not heard. The leader applies it before anybody is told.
+        // Else a batch could be decided of which a reader has not heard. The leader applies it before any client is answered.
         if let Some(leader) = leader.filter(|_| !fault_injection::is("readers-ignored-by-batches")) {
             self.revoke_leases(slot, Some(leader.node())).await;
         }
@@ -218,11 +222,14 @@ impl Coordinator {
         keys: Vec<Bytes>,
     ) -> BoxFuture<'_, Option<Vec<Item>>> {
         Box::pin(async move {
-            let place = SlotPlacement { installed: self.installed().ok()?, slot, placement_epoch, serves: true };
+            let placement =
+                SlotPlacement { installed: self.installed().ok()?, slot, placement_epoch, serves: true };
             let known =
                 keys.iter().map(|key| self.parts.replica.own_copy(key)).collect::<Result<Vec<_>, _>>().ok()?;
-            let mut reader = Box::new(Proposer::of_holder(place.lists(), ballot, known));
-            let Ok(Step::Read(objects)) = self.ask(&place, &mut BallotNumber::default(), &mut reader).await else {
+            let mut reader = Box::new(Proposer::of_holder(placement.lists(), ballot, known));
+            let Ok(Step::Read(objects)) =
+                self.ask_holders(&placement, &mut BallotNumber::default(), &mut reader).await
+            else {
                 return None;
             };
             let item = |(key, object): (Bytes, Object)| Item {

@@ -1,6 +1,6 @@
 //! The leader of a hash slot, and the other holders: `dynamo::transaction` over the network.
 //!
-//! A leader takes over by a ballot of its own and keeps it for as long as it can. It ends when another holder takes over, the lists
+//! A leader *takes over* by preparing a ballot of its own, and keeps that for as long as it can. It ends when another holder takes over, the lists
 //! change, or a commit fails here. One that is lost after a batch was proposed leaves open whether that is decided; the next one
 //! tells.
 
@@ -32,7 +32,7 @@ pub(super) struct Lease {
     pub(super) proposer: Option<Box<Proposer>>,
     /// When the other holders last accepted something in it.
     accepted_at: Option<Instant>,
-    /// Failed commits when it began: another may have taken back what it relies on.
+    /// Number of failed commits when the ballot began. A later failure may have taken back what it relies on.
     failed_commits: u64,
     /// The highest ballot heard of.
     highest: BallotNumber,
@@ -41,34 +41,34 @@ pub(super) struct Lease {
 /// This node as the leader of a slot. Unless it is [kept](Leader::keep_lease), its ballot has ended.
 pub(super) struct Leader<'a> {
     coordinator: &'a Coordinator,
-    place: &'a SlotPlacement,
+    placement: &'a SlotPlacement,
     lease: &'a mut Lease,
     proposer: Box<Proposer>,
 }
 
 impl<'a> Leader<'a> {
-    /// Goes on with the ballot in force, or takes over. If it `settles`, whatever was not decided by then never will be.
+    /// Goes on with the ballot in force, or prepares a higher one. If it `settles`, a batch that is not decided by then never will be.
     pub(super) async fn begin(
         coordinator: &'a Coordinator,
-        place: &'a SlotPlacement,
+        placement: &'a SlotPlacement,
         lease: &'a mut Lease,
         settles: bool,
     ) -> Result<Self, BallotError> {
         let replica = &coordinator.parts.replica;
         let failed_commits = replica.after_failures().await;
-        let promised = replica.promised(place.slot)?;
+        let promised = replica.promised(placement.slot)?;
         if let Some(proposer) = lease.proposer.take()
-            && *proposer.lists() == place.lists()
+            && *proposer.lists() == placement.lists()
             && lease.failed_commits == failed_commits
             // Else another leader has taken over, and what is proposed in this ballot is lost.
             && promised <= proposer.ballot()
         {
-            return Ok(Self { coordinator, place, lease, proposer });
+            return Ok(Self { coordinator, placement, lease, proposer });
         }
         lease.failed_commits = failed_commits;
         lease.highest = BallotNumber::above(lease.highest.max(promised), replica.transaction_actor());
-        let proposer = Box::new(Proposer::take_over(place.lists(), lease.highest, settles));
-        let mut leader = Self { coordinator, place, lease, proposer };
+        let proposer = Box::new(Proposer::take_over(placement.lists(), lease.highest, settles));
+        let mut leader = Self { coordinator, placement, lease, proposer };
         match leader.ask().await? {
             Step::TookOver => {}
             Step::Decided(batch, items) => leader.apply(batch, items).await?,
@@ -88,15 +88,15 @@ impl<'a> Leader<'a> {
         self.proposer.ballot().actor
     }
 
-    /// Whether a batch may be computed from what this node has. Nodes of the first version cannot answer such proposals.
+    /// Whether a batch may be computed from what this node has. Nodes of level 1 cannot answer such proposals.
     pub(super) fn may_use_own_copies(&self) -> bool {
-        let is_understood = self.place.installed.view.ring().level > LEVEL_FIRST;
-        let is_alone = self.lease.accepted_at.is_some_and(|accepted_at| accepted_at.elapsed() < LEASE);
-        is_understood && is_alone && self.proposer.lists().lets_own_copies_do()
+        let is_understood = self.placement.installed.view.ring().level > LEVEL_FIRST;
+        let has_lease = self.lease.accepted_at.is_some_and(|accepted_at| accepted_at.elapsed() < LEASE);
+        is_understood && has_lease && self.proposer.lists().allows_own_copies()
     }
 
     /// How many replicas must have a batch, if so many are wanted and no batch has to be at as many in any case.
-    pub(super) fn exacting(&self, replicas: Option<u8>) -> Option<usize> {
+    pub(super) fn replicas_above_quorum(&self, replicas: Option<u8>) -> Option<usize> {
         let lists = &self.proposer.lists().accepting;
         replicas.map(usize::from).filter(|&replicas| lists.iter().any(|list| replicas > list.least))
     }
@@ -115,12 +115,12 @@ impl<'a> Leader<'a> {
         }
     }
 
-    /// Has a batch decided. `own`: hashes of the keys that it was computed from, if those are this node's copies. `replicas`: how many
-    /// must have it, if more than a quorum.
+    /// Proposes a batch, and applies it once a quorum has accepted it. `own_hashes`: hashes of the keys that it was computed from, if those are
+    /// this node's copies. `replicas`: how many must have it, if more than a quorum.
     pub(super) async fn decide(
         mut self,
         items: Vec<Item>,
-        own: Option<Vec<(Bytes, u64)>>,
+        own_hashes: Option<Vec<(Bytes, u64)>>,
         replicas: usize,
     ) -> Result<(), BallotError> {
         let replica = &self.coordinator.parts.replica;
@@ -131,7 +131,7 @@ impl<'a> Leader<'a> {
             // It may not be part of what was read just now.
             return Err(BallotError::Overtaken);
         }
-        match own.zip(self.place.installed.me) {
+        match own_hashes.zip(self.placement.installed.me) {
             Some((keys, me)) => self.proposer.propose_from_own(me, keys, items, before),
             None => self.proposer.propose(items, before, replicas),
         };
@@ -144,32 +144,33 @@ impl<'a> Leader<'a> {
     }
 
     async fn ask(&mut self) -> Result<Step, BallotError> {
-        self.coordinator.ask(self.place, &mut self.lease.highest, &mut self.proposer).await
+        self.coordinator.ask_holders(self.placement, &mut self.lease.highest, &mut self.proposer).await
     }
 
     /// Applies a batch that is decided, and has the other holders do so. An error: that has failed here.
     async fn apply(&self, batch: BatchId, items: Vec<Item>) -> Result<(), ReplicaError> {
-        let (parts, place) = (&self.coordinator.parts, self.place);
+        let (parts, placement) = (&self.coordinator.parts, self.placement);
         let mut applied = pin!(async {
             // Else the slot has moved to other nodes since the batch was proposed.
-            if place.installed.me.is_some_and(|me| self.proposer.holders().contains(&me)) {
-                parts.replica.apply(place.slot, batch, items).await?;
+            if placement.installed.me.is_some_and(|me| self.proposer.holders().contains(&me)) {
+                parts.replica.apply(placement.slot, batch, items).await?;
             }
             Ok(())
         });
         let at_once = applied.as_mut().now_or_never();
         if !matches!(at_once, Some(Ok(()))) && !fault_injection::is("told-before-applied") {
             // Others need not wait for a disk that stands still: they are told, and this node no longer reads the slot alone.
-            parts.replica.read_leases.drop(place.slot);
+            parts.replica.read_leases.drop(placement.slot);
         }
-        let decided = place.ballot(&Message::Decided(batch), parts.replica.now());
+        let decided = placement.ballot(&Message::Decided(batch), parts.replica.now());
         // A node that stops waits for the answers.
         let operation = parts.replica.begin_operation();
-        for member in self.proposer.holders().into_iter().filter(|&member| place.installed.me != Some(member)) {
+        for member in self.proposer.holders().into_iter().filter(|&member| placement.installed.me != Some(member))
+        {
             if let Some(peer) = parts.peers.by_index(member) {
                 // Should it not arrive, the next proposal tells, or the holder finds out.
                 let operation = operation.clone();
-                let _ = peer.send(Bytes::new(), place.placement_epoch, decided.clone(), |_| drop(operation));
+                let _ = peer.send(Bytes::new(), placement.placement_epoch, decided.clone(), |_| drop(operation));
             }
         }
         match at_once {

@@ -1,7 +1,7 @@
 //! Batches that a leader has left undecided, since it died or was cut off, or because the lists of its slot are about to change.
 
 use super::leader::Leader;
-use super::{list, pause_after};
+use super::{pause_after, preference_list};
 use crate::coordinator::attempt::{AttemptError, BallotError};
 use crate::coordinator::{Coordinator, RequestError};
 use crate::replica::slot_token;
@@ -29,11 +29,12 @@ impl Coordinator {
                 break;
             }
             let _operation = self.parts.replica.begin_operation();
-            let place = self.place(slot, false)?.filter(|place| place.placement_epoch == placement_epoch);
-            let place = place.ok_or(AttemptError::Retry)?;
+            let placement =
+                self.slot_placement(slot, false)?.filter(|placement| placement.placement_epoch == placement_epoch);
+            let placement = placement.ok_or(AttemptError::Retry)?;
             // Taking over does it.
             lease.proposer = None;
-            match Leader::begin(self, &place, &mut lease, true).await {
+            match Leader::begin(self, &placement, &mut lease, true).await {
                 Ok(leader) => {
                     leader.keep_lease();
                     return Ok(());
@@ -43,7 +44,7 @@ impl Coordinator {
                     overtaken += 1;
                     pause_after(overtaken).await;
                 }
-                Err(BallotError::Full(why, _)) => return Err(RequestError::DiskFull(why).into()),
+                Err(BallotError::DiskFull { why, .. }) => return Err(RequestError::DiskFull(why).into()),
                 Err(BallotError::Failed(error)) => return Err(error),
             }
         }
@@ -64,16 +65,16 @@ pub async fn recover_pending_transactions(coordinator: Coordinator, shutdown: Ca
         let mut now = HashMap::new();
         for (slot, batch) in coordinator.parts.replica.undecided() {
             let Ok(promised) = coordinator.parts.replica.promised(slot) else { continue };
-            // A newer promise says that somebody is at it.
+            // A newer promise says that another leader is deciding it.
             let state = (batch, promised);
             let looks = before.get(&slot).filter(|(known, _)| *known == state).map_or(1, |(_, looks)| looks + 1);
-            let place = list(&installed, slot).iter().position(|&member| installed.me == Some(member));
+            let rank = preference_list(&installed, slot).iter().position(|&member| installed.me == Some(member));
             // One after the other, so that holders do not overtake each other.
-            if place.is_some_and(|place| looks > 2 * place + 1) {
+            if rank.is_some_and(|rank| looks > 2 * rank + 1) {
                 let placement_epoch = installed.view.placement_epoch(slot_token(slot));
                 let concluded = coordinator.in_time(coordinator.conclude(slot, placement_epoch)).await;
                 tracing::debug!(slot, ?concluded, "deciding what was left undecided");
-            } else if place.is_none() {
+            } else if rank.is_none() {
                 let _ = coordinator.parts.replica.forget_transactions(slot).await;
             }
             now.insert(slot, (state, looks));

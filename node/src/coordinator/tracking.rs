@@ -1,4 +1,4 @@
-//! Clients that keep copies of any key, at whatever node: all holders of a key tell their nodes when it has changed. One that cannot be
+//! `CLIENT TRACKING` across nodes: all holders of a key tell the nodes of tracking clients when it has changed. A holder that cannot be
 //! reached is made up for by the others.
 
 use super::Coordinator;
