@@ -159,12 +159,8 @@ pub async fn run(
             tracing::warn!(%error, "cannot install the ring document given at startup");
         }
     }
-    let mut tasks = start_background(parts, &background);
-    tasks.spawn(coordinator::recover_pending_transactions(coordinator.clone(), background.clone()));
-    tasks.spawn(coordinator::notify_of_gone_keys(coordinator.clone(), background.clone()));
-    tasks.spawn(coordinator::tell_who_listens(coordinator.clone(), background.clone()));
-    tasks.spawn(coordinator::tell_of_changes(coordinator.clone(), background.clone()));
-    tasks.spawn(coordinator::call_who_waits(coordinator.clone(), background.clone()));
+    let mut tasks = start_background(&coordinator, &background);
+    // It is not stopped wherever it waits: it ends the transaction that it has begun.
     tasks.spawn(sweep_collections(Arc::new(coordinator.clone()), parts.collector.clone(), background.clone()));
     let served = serve(&coordinator, listeners, &shutdown).await;
     background.cancel();
@@ -221,8 +217,8 @@ pub(crate) fn assemble(
 }
 
 /// Starts what a node does again and again. `stop` ends each of it wherever it waits.
-fn start_background(parts: &NodeParts, stop: &CancellationToken) -> JoinSet<()> {
-    let NodeParts { limits, peers, puller, filling, anti_entropy, collector, tls, .. } = parts;
+fn start_background(coordinator: &Coordinator, stop: &CancellationToken) -> JoinSet<()> {
+    let NodeParts { limits, peers, puller, filling, anti_entropy, collector, tls, .. } = &*coordinator.parts;
     let mut tasks = JoinSet::new();
     let mut start = |task: BoxFuture<'static, ()>| {
         tasks.spawn(stop.clone().run_until_cancelled_owned(task).map(drop));
@@ -236,6 +232,11 @@ fn start_background(parts: &NodeParts, stop: &CancellationToken) -> JoinSet<()> 
     start(Unlisted::new(puller.clone()).run().boxed());
     start(collector.clone().run().boxed());
     start(Delivery { pause: limits.hint_pause, puller: puller.clone() }.run().boxed());
+    start(coordinator::recover_pending_transactions(coordinator.clone()).boxed());
+    start(coordinator::notify_of_gone_keys(coordinator.clone()).boxed());
+    start(coordinator::announce_listeners(coordinator.clone()).boxed());
+    start(coordinator::tell_of_changes(coordinator.clone()).boxed());
+    start(coordinator::call_blocked_clients(coordinator.clone()).boxed());
     tasks
 }
 

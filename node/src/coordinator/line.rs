@@ -14,18 +14,13 @@ use dynamo::token::slot;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use std::collections::BTreeMap;
-use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-/// Calls clients, until shutdown, when there is something for them in keys that this node holds.
-pub async fn call_who_waits(coordinator: Coordinator, shutdown: CancellationToken) {
+/// Calls blocked clients when there is something for them in keys that this node holds.
+pub async fn call_blocked_clients(coordinator: Coordinator) {
     let replica = coordinator.parts.replica.clone();
     loop {
-        let changed = tokio::select! {
-            () = shutdown.cancelled() => return,
-            changed = replica.lines.next(|| replica.now_ms()) => changed,
-        };
-        for awaited in changed {
+        for awaited in replica.lines.next(|| replica.now_ms()).await {
             let now_ms = replica.now_ms();
             let (things, held) = if awaited.is_turn() {
                 // There is one after the other.

@@ -23,9 +23,9 @@ mod slot;
 mod tracking;
 
 pub use figures::Figures;
-pub use line::call_who_waits;
+pub use line::call_blocked_clients;
 pub(crate) use metrics::NodeMetrics;
-pub use notify::{notify_of_gone_keys, tell_who_listens};
+pub use notify::{announce_listeners, notify_of_gone_keys};
 pub use slot::{Slots, recover_pending_transactions};
 pub use tracking::tell_of_changes;
 

@@ -12,20 +12,16 @@ use annulus_redis::stored_classes;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::time::Duration;
-use tokio_util::sync::CancellationToken;
 
 /// What the names of all these channels begin with.
 const CHANNELS: &[u8] = b"__key";
 /// How often other nodes are told what the clients of this one want to hear, while there are any.
 const TURN: Duration = Duration::from_secs(2);
 
-/// Publishes, until shutdown, what the collector finds gone, if anyone may be listening.
-pub async fn notify_of_gone_keys(coordinator: Coordinator, shutdown: CancellationToken) {
+/// Publishes what the collector finds gone, if anyone may be listening.
+pub async fn notify_of_gone_keys(coordinator: Coordinator) {
     loop {
-        let mut gone = tokio::select! {
-            () = shutdown.cancelled() => return,
-            gone = coordinator.parts.collector.next_gone() => gone,
-        };
+        let mut gone = coordinator.parts.collector.next_gone().await;
         // Who deletes a key tells so, unless nodes of earlier versions serve.
         let commands_tell = coordinator.all_tell_events();
         gone.retain(|gone| Database::of(&gone.key).is_of_clients() && (gone.expired || !commands_tell));
@@ -47,19 +43,16 @@ async fn anyone_listens(coordinator: &Coordinator) -> bool {
         || !coordinator.subscribers(Subscription::Pattern, all(b""), None).await.is_empty()
 }
 
-/// Tells other nodes again and again, until shutdown, what the clients of this one want to hear.
-pub async fn tell_who_listens(coordinator: Coordinator, shutdown: CancellationToken) {
+/// Tells other nodes again and again what the clients of this one want to hear.
+pub async fn announce_listeners(coordinator: Coordinator) {
     let (mut turns, mut is_told) = (tokio::time::interval(TURN), false);
     loop {
-        tokio::select! {
-            () = shutdown.cancelled() => return,
-            _ = turns.tick() => {}
-        }
+        turns.tick().await;
         let broker = &coordinator.parts.broker;
         let listens = !broker.wanted_events().is_empty();
         // Once more when the last one has left.
         if listens || is_told {
-            shutdown.run_until_cancelled(coordinator.announce()).await;
+            coordinator.announce().await;
         }
         is_told = listens;
         if broker.events.is_any() {

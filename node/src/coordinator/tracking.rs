@@ -8,19 +8,17 @@ use annulus_proto::v1::{Changed, Stored, reply, request::Operation};
 use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio_util::sync::CancellationToken;
 
 /// How often nodes are told. What changes is told of after one to two of these.
 const TURN: Duration = Duration::from_millis(500);
 /// Most bytes of names in a message.
 const TOLD_BYTES_MAX: usize = 1 << 20;
 
-/// Tells nodes of keys that change here, and has others tell this one, until shutdown.
-pub async fn tell_of_changes(coordinator: Coordinator, shutdown: CancellationToken) {
+/// Tells nodes of keys that change here, and has others tell this one.
+pub async fn tell_of_changes(coordinator: Coordinator) {
     let mut turns = tokio::time::interval(TURN);
     loop {
         let turns = tokio::select! {
-            () = shutdown.cancelled() => return,
             _ = turns.tick() => true,
             () = coordinator.parts.broker.next_keeper() => false,
         };

@@ -8,7 +8,6 @@ use crate::replica::slot_token;
 use dynamo::transaction::{BallotNumber, BatchId};
 use std::collections::HashMap;
 use std::time::Duration;
-use tokio_util::sync::CancellationToken;
 
 /// Pause between two looks at what is undecided.
 const UNDECIDED_PAUSE: Duration = Duration::from_millis(500);
@@ -52,15 +51,12 @@ impl Coordinator {
     }
 }
 
-/// Decides, until shutdown, what is left undecided here for longer than a leader takes that is well: it may have died, or
+/// Decides batches that stay undecided here for longer than a healthy leader takes: it may have died, or
 /// this node has not heard from it.
-pub async fn recover_pending_transactions(coordinator: Coordinator, shutdown: CancellationToken) {
+pub async fn recover_pending_transactions(coordinator: Coordinator) {
     let mut before: HashMap<u16, ((BatchId, BallotNumber), usize)> = HashMap::new();
     loop {
-        tokio::select! {
-            () = shutdown.cancelled() => return,
-            () = tokio::time::sleep(UNDECIDED_PAUSE) => {}
-        }
+        tokio::time::sleep(UNDECIDED_PAUSE).await;
         let Some(installed) = coordinator.parts.ring.load() else { continue };
         let mut now = HashMap::new();
         for (slot, batch) in coordinator.parts.replica.undecided() {
