@@ -12,7 +12,6 @@ use annulus_proto::v1::control_server::Control;
 use annulus_proto::v1::{
     GetRingRequest, GetRingResponse, InstallRingRequest, InstallRingResponse, NodeStatus, StatusRequest, Synced,
 };
-use annulus_redis::store::KeyValue;
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
@@ -62,7 +61,7 @@ pub(crate) fn check_role<T>(request: &Request<T>, role: Role) -> Result<(), Stat
 
 /// What the node says of itself. Everything that speaks about the ring is of one epoch.
 fn status(coordinator: &Coordinator, unreachable: &[Arc<Peer>]) -> NodeStatus {
-    let (parts, overview) = (&coordinator.parts, coordinator.overview());
+    let (parts, overview) = (&coordinator.parts, coordinator.describe());
     let installed = parts.ring.load();
     let listed =
         installed.as_ref().map_or(0, |installed| installed.me.map_or(0, |me| installed.view.ring().listed(me)));

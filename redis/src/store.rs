@@ -132,7 +132,7 @@ pub trait KeyValue: Send + Sync + 'static {
     /// Wall clock in milliseconds since 1970, as this node reads it.
     fn now_ms(&self) -> u64;
 
-    /// What INFO and the metrics page tell of this node.
+    /// What INFO and CLUSTER tell of this node.
     fn overview(&self) -> Overview;
 }
 
@@ -225,7 +225,7 @@ pub struct ScanPage {
     pub next: Option<Bytes>,
 }
 
-/// What a node tells of itself.
+/// What a node tells its clients of itself. A figure that is only a metric does not belong here.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Overview {
     /// Identity of the data directory.
@@ -254,7 +254,7 @@ pub struct Overview {
     pub ready: bool,
     /// Names of members that this node cannot reach now.
     pub unreachable: Vec<String>,
-    /// Free and total bytes of the file system that holds the data.
+    /// Free bytes of the file system that holds the data.
     pub disk_bytes_free: u64,
     /// Total bytes of that file system.
     pub disk_bytes_total: u64,

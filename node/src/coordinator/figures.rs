@@ -53,7 +53,8 @@ impl Coordinator {
         reply::Result::Figures(NodeFigures { keys_without_away, ..self.own_figures() })
     }
 
-    pub(super) fn describe(&self) -> Overview {
+    /// The figures that INFO shows. Metrics, the ring page and the status for the operator take them from here, too.
+    pub(crate) fn describe(&self) -> Overview {
         let parts = &self.parts;
         let installed = parts.ring.load();
         let stored = parts.replica.counters().total();

@@ -1,7 +1,6 @@
 //! What a node tells Prometheus of its data and of the other members. A new figure is one line here.
 
 use super::Coordinator;
-use annulus_redis::store::KeyValue;
 use dynamo::token::SLOTS;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
@@ -21,7 +20,7 @@ impl fmt::Debug for NodeMetrics {
 
 impl Collector for NodeMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder) -> Result<(), fmt::Error> {
-        let (node, parts) = (self.0.overview(), &self.0.parts);
+        let (node, parts) = (self.0.describe(), &self.0.parts);
         let (replica, repair, collector) = (&parts.replica, parts.anti_entropy.view(), parts.collector.view());
         let hints_since_ms = replica.hints.oldest_ms().unwrap_or_else(|| replica.now_ms());
         let hint_age_seconds = replica.now_ms().saturating_sub(hints_since_ms) / 1000;
