@@ -1,6 +1,9 @@
 //! The control loop, and one round of it: observe, validate, build, plan, apply, report.
 
 mod jobs;
+mod users;
+
+pub use users::look_after_users;
 
 use self::jobs::JobRound;
 use crate::api_server::Object;
@@ -14,7 +17,7 @@ use crate::observe::{ObserveError, Seen, StrandedSince, Surroundings, observe};
 use crate::ownership::{FIELD_MANAGER, template_editor};
 use crate::refusal::Refusals;
 use crate::status::{Round, status};
-use crate::users::{self, InForce};
+use crate::users::InForce;
 use crate::validate::{Invalid, check_pods, validate};
 use crate::{credentials, events};
 use annulus_planner::{Desired, Objects, Plan, Reason, StoredRing};
@@ -142,7 +145,7 @@ impl Operator {
 
     /// The namespaces that are looked at, or `None` for all. A watch is of one namespace or of all, and the right to watch all is not
     /// given for some.
-    pub(crate) fn scopes(&self) -> Vec<Option<&str>> {
+    fn scopes(&self) -> Vec<Option<&str>> {
         match self.namespaces.is_empty() {
             true => vec![None],
             false => self.namespaces.iter().map(|name| Some(name.as_str())).collect(),
@@ -200,7 +203,7 @@ impl Operator {
             .await;
     }
 
-    pub(crate) fn api<T: Object>(&self, namespace: Option<&str>) -> Api<T> {
+    fn api<T: Object>(&self, namespace: Option<&str>) -> Api<T> {
         match namespace {
             Some(namespace) => Api::namespaced(self.client.clone(), namespace),
             None => Api::all(self.client.clone()),
@@ -218,14 +221,14 @@ impl Operator {
     }
 
     /// What the nodes of a cluster have last said of the users that they were given.
-    pub(crate) fn users_in_force(&self, cluster: &KeyValueCluster) -> InForce {
+    fn users_in_force(&self, cluster: &KeyValueCluster) -> InForce {
         let memory = self.memory.lock().unwrap_or_else(PoisonError::into_inner);
         let known = memory.get(&cluster.uid().unwrap_or_default());
         known.map(|known| known.users_in_force.clone()).unwrap_or_default()
     }
 
     /// Tells of something that happens once, each time in its own words.
-    pub(crate) async fn tell(&self, object: &impl Object, event: &Event) {
+    async fn tell(&self, object: &impl Object, event: &Event) {
         // A recorder of its own: the shared one would fold this into the last Event of the same reason.
         self.publish(&Recorder::new(self.client.clone(), reporter()), object, event).await;
     }

@@ -202,20 +202,6 @@ pub fn report(cluster: &KeyValueCluster, asked: &Asked, seen: &SeenJobs, now: Ti
     }
 }
 
-/// The last backup that is complete. If data was lost, and nobody has confirmed that, it is the last one from before.
-#[must_use]
-pub fn last_backup(cluster: &KeyValueCluster) -> Option<JobStatus> {
-    let last = cluster.status.as_ref()?.backup.as_ref().and_then(|backup| backup.last_success.clone());
-    let last = last.filter(|job| !job.after_loss);
-    let Some(lost) = cluster.lost_data() else { return last };
-    // Earlier releases have noted none, and marked none that they have made since.
-    let is_from_before = |job: &JobStatus| {
-        let times = job.finished_at.as_ref().zip(cluster.lost_at());
-        times.is_some_and(|(finished, lost)| finished.0 <= lost.0)
-    };
-    lost.last_backup.clone().or_else(|| last.filter(is_from_before))
-}
-
 fn backup(cluster: &KeyValueCluster, asked: &Asked, seen: &SeenJobs, now: Timestamp) -> Option<BackupStatus> {
     let before = cluster.status.as_ref().and_then(|status| status.backup.clone());
     let Some(spec) = &cluster.spec.backup else {

@@ -6,7 +6,6 @@ mod rebalance;
 use crate::apply::ApplyError;
 use crate::build;
 use crate::crd::{KeyValueCluster, KeyValueClusterStatus, LostData, NodeVolume, RingStatus};
-use crate::jobs;
 use crate::validate::Invalid;
 use annulus_planner::{Action, Loss, Objects, Observed, Plan, Pod, Reason};
 use dynamo::ring::{Member, MemberState, Placement, Ring};
@@ -188,7 +187,7 @@ fn lost_data(loss: &Loss, cluster: &KeyValueCluster) -> LostData {
         partitions: count(loss.partitions),
         nodes: loss.members.clone(),
         incarnations: loss.incarnations.iter().map(ToString::to_string).collect(),
-        last_backup: jobs::last_backup(cluster),
+        last_backup: cluster.last_backup(),
     }
 }
 

@@ -150,3 +150,13 @@ impl Action {
         }
     }
 }
+
+/// What is known of the ring.
+pub(super) enum Recovery<'a> {
+    /// This one is published.
+    Known(&'a Ring),
+    /// It has to be written first.
+    Act(Action),
+    /// Nothing is certain yet; this is the newest seen so far.
+    Wait(Option<&'a Ring>),
+}

@@ -4,8 +4,8 @@
 //! that names its incarnation. That ring goes on under this cluster's UID. So nodes on copies of the same volumes, which have
 //! another cluster's UID, never mix with these.
 
+use super::action::Recovery;
 use super::loss::short;
-use super::recover::{Recovery, given_up};
 use super::wish::cannot_serve;
 use super::{Action, Desired, LeftWorkload, Observed, Pod, Reason, Standby, workload};
 use annulus_proto::v1::standby;
@@ -77,7 +77,7 @@ fn silent(desired: &Desired, observed: &Observed, ring: &Ring) -> Vec<Reason> {
     let speaks = |pod: &Pod| {
         !pod.terminating && (pod.answer().is_some() || pod.standby().is_some_and(|kept| !is_own(kept)))
     };
-    let heard = |pod: &Pod| speaks(pod) || given_up(desired, observed, pod);
+    let heard = |pod: &Pod| speaks(pod) || observed.is_volume_lost(desired, pod);
     let ordinals: BTreeSet<u32> = (0..needed).chain(observed.pods.iter().map(|pod| pod.ordinal)).collect();
     let unheard = ordinals.into_iter().filter(|ordinal| !observed.pod(*ordinal).is_some_and(heard));
     unheard.map(|ordinal| Reason::AdoptionNeeds { pod: desired.pod(ordinal) }).collect()

@@ -326,6 +326,12 @@ impl Observed {
         self.volumes.iter().find(|volume| volume.ordinal == ordinal)
     }
 
+    /// Whether the volume of this pod has been out of reach for good for as long as the spec asks for.
+    pub(super) fn is_volume_lost(&self, desired: &Desired, pod: &Pod) -> bool {
+        let stranded = self.volume(pod.ordinal).is_some_and(|volume| volume.stranded.is_some());
+        stranded && pod.unscheduled_seconds.is_some_and(|seconds| seconds >= desired.replace_after_seconds)
+    }
+
     /// What the node of this incarnation said, if it answered.
     #[must_use]
     pub fn answer_of(&self, incarnation: Uuid) -> Option<&Answer> {

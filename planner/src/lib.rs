@@ -32,10 +32,10 @@ pub use processes::{Process, Processes};
 pub use proof::{Proof, prove};
 pub use reason::{GIVE_UP, Reason, TRUST_RINGS, put_back};
 
+use action::Recovery;
 use dynamo::moves::{self, MoveError, Step};
 use dynamo::ring::Ring;
 use dynamo::token::HashKey;
-use recover::Recovery;
 use std::collections::BTreeSet;
 use uuid::Uuid;
 

@@ -1,22 +1,13 @@
 //! Which ring there is. A ring is made only for a cluster that has none, and that takes the word of everyone who
 //! might have one; a lost `ConfigMap` is restored from the highest epoch that the nodes hold.
 
+use super::action::Recovery;
 use super::{Action, Answer, Desired, Observation, Observed, Pod, Reason, Standby, StoredRing, adopt, wish};
 use annulus_proto::v1::standby;
 use dynamo::moves;
 use dynamo::ring::{LEVEL_FIRST, Ring};
 use dynamo::token::HashKey;
 use std::collections::BTreeSet;
-
-/// What is known of the ring.
-pub(super) enum Recovery<'a> {
-    /// This one is published.
-    Known(&'a Ring),
-    /// It has to be written first.
-    Act(Action),
-    /// Nothing is certain yet; this is the newest seen so far.
-    Wait(Option<&'a Ring>),
-}
 
 /// Finds the ring, or the way to one.
 pub(super) fn ring<'a>(
@@ -74,7 +65,9 @@ fn restore<'a>(
     let members = held.members.iter().filter(|member| !let_go(&member.incarnation));
     unheard.extend(members.map(|member| member.name.as_str()).filter(|name| !answers(name)));
     // What is out of reach for good will never speak, and nobody acts on what it alone knows.
-    unheard.retain(|name| !observed.pods.iter().any(|pod| pod.name == *name && given_up(desired, observed, pod)));
+    unheard.retain(|name| {
+        !observed.pods.iter().any(|pod| pod.name == *name && observed.is_volume_lost(desired, pod))
+    });
     if !unheard.is_empty() {
         waiting.extend(unheard.into_iter().map(|member| Reason::RestoreNeeds { member: member.to_owned() }));
         return Recovery::Wait(Some(held));
@@ -85,12 +78,6 @@ fn restore<'a>(
         ring.epoch = observed.known_epoch + 1;
     }
     Recovery::Act(Action::RestoreRing { ring: Box::new(ring), from: from.to_owned() })
-}
-
-/// Whether the volume of this pod has been out of reach for good for as long as the spec asks for.
-pub(super) fn given_up(desired: &Desired, observed: &Observed, pod: &Pod) -> bool {
-    let stranded = observed.volume(pod.ordinal).is_some_and(|volume| volume.stranded.is_some());
-    stranded && pod.unscheduled_seconds.is_some_and(|seconds| seconds >= desired.replace_after_seconds)
 }
 
 /// Whether a pod's node answered and handed over the ring it says it has.

@@ -193,6 +193,20 @@ impl KeyValueCluster {
         let lost = self.lost_data().and(self.status.as_ref())?.conditions.iter().find(is_lost)?;
         Some(&lost.last_transition_time)
     }
+
+    /// The last backup that is complete. If data was lost, and nobody has confirmed that, it is the last one from before.
+    #[must_use]
+    pub fn last_backup(&self) -> Option<JobStatus> {
+        let last = self.status.as_ref()?.backup.as_ref().and_then(|backup| backup.last_success.clone());
+        let last = last.filter(|job| !job.after_loss);
+        let Some(lost) = self.lost_data() else { return last };
+        // Earlier releases have noted none, and marked none that they have made since.
+        let is_from_before = |job: &JobStatus| {
+            let times = job.finished_at.as_ref().zip(self.lost_at());
+            times.is_some_and(|(finished, lost)| finished.0 <= lost.0)
+        };
+        lost.last_backup.clone().or_else(|| last.filter(is_from_before))
+    }
 }
 
 impl KeyValueClusterStatus {

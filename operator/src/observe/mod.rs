@@ -262,7 +262,7 @@ fn loss(cluster: &KeyValueCluster) -> Option<Loss> {
 
 /// The last backup, from before a loss if there is one.
 fn last_backup(cluster: &KeyValueCluster) -> Option<LastBackup> {
-    let JobStatus { name, finished_at, keys, .. } = crate::jobs::last_backup(cluster)?;
+    let JobStatus { name, finished_at, keys, .. } = cluster.last_backup()?;
     let at = finished_at.map(|at| at.0.to_string()).unwrap_or_default();
     Some(LastBackup { name: name?, at, keys: keys.unwrap_or(0) })
 }

@@ -22,7 +22,7 @@ const FILE_BYTES_MAX: usize = 256 << 10;
 const USERS: &str = "annulus.dev/users";
 
 /// See the module.
-pub(super) struct Round<'a> {
+pub(crate) struct Round<'a> {
     pub client: &'a Client,
     pub cluster: &'a KeyValueCluster,
     /// What its nodes say.
@@ -34,7 +34,7 @@ pub(super) struct Round<'a> {
 
 /// What came of it.
 #[derive(Default)]
-pub(super) struct Found {
+pub(crate) struct Found {
     /// Users, and whether they work. Of those that are missing here nothing new is known.
     pub verdicts: Vec<(KeyValueUser, Result<(), NotReady>)>,
     /// Whether nodes have yet to use what they were told.

@@ -5,7 +5,7 @@ use annulus_operator::crd::{
     BackupStatus, JobPhase, JobStatus, KeyValueCluster, KeyValueClusterStatus, LostData, RingStatus,
 };
 use annulus_operator::events;
-use annulus_operator::jobs::{Asked, JobPlan, JobReport, last_backup, may_have_jobs, plan, report};
+use annulus_operator::jobs::{Asked, JobPlan, JobReport, may_have_jobs, plan, report};
 use annulus_operator::observe::{SeenJob, SeenJobs};
 use annulus_operator::validate::check_backups;
 use k8s_openapi::api::batch::v1::Job;
@@ -340,7 +340,7 @@ fn backups_after_a_loss_say_so_and_the_last_one_before_stays_known() {
     };
     now(&mut world, "under-way");
     let lost = |world: &mut World| {
-        let last_backup = last_backup(&world.cluster);
+        let last_backup = world.cluster.last_backup();
         lose(world, LostData { last_backup, ..LostData::default() });
     };
     lost(&mut world);
@@ -364,7 +364,7 @@ fn backups_after_a_loss_say_so_and_the_last_one_before_stays_known() {
     for _ in 0..2 {
         world.round();
         lost(&mut world);
-        assert_eq!(last_backup(&world.cluster).unwrap().name.as_deref(), Some("whole"));
+        assert_eq!(world.cluster.last_backup().unwrap().name.as_deref(), Some("whole"));
     }
 
     // The status says what is lost until the next round, but a backup that is asked for at once is whole.
@@ -381,7 +381,7 @@ fn what_an_earlier_release_has_made_after_a_loss_is_not_from_before() {
         let last_success = Some(JobStatus { name, finished_at, ..JobStatus::default() });
         world.status().backup = Some(BackupStatus { last_success, ..BackupStatus::default() });
         lose(&mut world, LostData::default());
-        assert_eq!(last_backup(&world.cluster).and_then(|backup| backup.name).as_deref(), expected);
+        assert_eq!(world.cluster.last_backup().and_then(|backup| backup.name).as_deref(), expected);
     }
 }
 

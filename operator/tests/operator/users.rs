@@ -3,10 +3,11 @@
 use crate::fake_api::{ApiServer, UID, owner};
 use annulus_operator::build::{Defaults, sha256};
 use annulus_operator::controller::Operator;
+use annulus_operator::controller::look_after_users;
 use annulus_operator::crd::{KeyValueCluster, KeyValueUser};
 use annulus_operator::metrics::Metrics;
 use annulus_operator::users::line::{is_let_in, is_same, line, rules, with_rules};
-use annulus_operator::users::{InForce, NotReady, look_after};
+use annulus_operator::users::{InForce, NotReady};
 use k8s_openapi::ByteString;
 use k8s_openapi::jiff::Timestamp;
 use serde_json::{Value, json};
@@ -54,7 +55,7 @@ impl Stage {
         let list = |items: Value| json!({"kind": "List", "apiVersion": "v1", "metadata": {}, "items": items});
         self.server.insert(&format!("{API}/keyvalueclusters"), list(json!([self.cluster])));
         self.server.insert(&format!("{API}/keyvalueusers"), list(json!(self.users)));
-        look_after(&self.operator).await;
+        look_after_users(&self.operator).await;
         for (_, path, written) in self.server.writes() {
             let user = self.users.iter_mut().find(|user| {
                 let metadata = &user["metadata"];
@@ -193,10 +194,10 @@ async fn what_is_not_known_stays_as_it_is() {
     let list = json!({"kind": "List", "apiVersion": "v1", "metadata": {}, "items": [stage.cluster]});
     stage.server.insert(&format!("{API}/namespaces/stores/keyvalueclusters"), list);
     stage.server.insert(&format!("{API}/namespaces/team-a/keyvalueusers"), json!("no list"));
-    look_after(&stage.operator).await;
+    look_after_users(&stage.operator).await;
     assert_eq!(stage.nodes_read(), file);
     stage.server.remove(&format!("{API}/namespaces/team-a/keyvalueusers"));
-    look_after(&stage.operator).await;
+    look_after_users(&stage.operator).await;
     assert_eq!(stage.nodes_read(), "", "there are no users any more");
 }
 

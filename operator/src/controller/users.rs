@@ -1,20 +1,12 @@
-//! Looks after `KeyValueUser`s: gives each its Secret, tells the nodes of its cluster, and says whether it works.
-//!
-//! What nodes are told is made anew from all users that there are. So nothing has to be done when one is deleted: no finalizer can hold that
-//! up, and none stays in a cluster.
+//! The loop that looks after all [users](crate::users), beside the rounds of clusters.
 
-pub mod line;
-mod round;
-mod status;
-
-pub use status::{InForce, NotReady, status};
-
-use self::round::{Found, Round};
+use super::Operator;
 use crate::api_server::explain;
 use crate::apply::store_status;
-use crate::controller::Operator;
 use crate::crd::{KeyValueCluster, KeyValueUser};
 use crate::events;
+use crate::users::round::{Found, Round};
+use crate::users::{NotReady, status};
 use futures::stream::{self, StreamExt, select_all};
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
@@ -31,14 +23,15 @@ const CHANGES_AT_ONCE_MAX: usize = 1000;
 const BEATS_OF_NODES: u32 = 10;
 
 /// Looks after all users until `stop` is done.
-pub async fn run(operator: &Operator, stop: impl Future<Output = ()>) {
+pub(super) async fn run(operator: &Operator, stop: impl Future<Output = ()>) {
     let watch = |scope| watcher(operator.api::<KeyValueUser>(scope), watcher::Config::default());
     let changes =
         operator.scopes().into_iter().map(|scope| watch(scope).default_backoff().touched_objects().boxed());
     let mut changes = select_all(changes).ready_chunks(CHANGES_AT_ONCE_MAX);
     let mut stop = pin!(stop);
     loop {
-        let pause = if look_after(operator).await { operator.beat * BEATS_OF_NODES } else { operator.resync };
+        let pause =
+            if look_after_users(operator).await { operator.beat * BEATS_OF_NODES } else { operator.resync };
         tokio::select! {
             () = &mut stop => return,
             () = tokio::time::sleep(pause) => {}
@@ -49,7 +42,7 @@ pub async fn run(operator: &Operator, stop: impl Future<Output = ()>) {
 }
 
 /// Looks at every user once. Returns whether something is to be looked at again soon.
-pub async fn look_after(operator: &Operator) -> bool {
+pub async fn look_after_users(operator: &Operator) -> bool {
     let (mut users, mut clusters, mut unread) = (Vec::new(), Vec::new(), BTreeSet::new());
     for scope in operator.scopes() {
         let (of_users, of_clusters) =
