@@ -5,7 +5,7 @@ use crate::config::Limits;
 use crate::glob;
 use crate::protocol::parse::{ProtocolError, Request, RequestParser, integer};
 use crate::rdb::{Field, File, Piece, Value, dump};
-use crate::users::acl;
+use crate::users::acl_file;
 use annulus_fuzz::{Noise, damaged, damaged_text, fuzz, within};
 use bytes::{Bytes, BytesMut};
 
@@ -163,9 +163,9 @@ fn files_of_users_survive_anything() {
     fuzz("files of users", |noise| {
         let text = damaged_text(noise, good, "user x on nopass ~* &* -@ é +é");
         let room = 256 * text.len() + 16_384;
-        let Ok(users) = within(room, || acl::parse(&text)) else { return };
+        let Ok(users) = within(room, || acl_file::parse(&text)) else { return };
         let lines: Vec<String> = users.values().map(|user| user.line()).collect();
-        assert_eq!(acl::parse(&lines.join("\n")).unwrap(), users, "what is listed can be read");
+        assert_eq!(acl_file::parse(&lines.join("\n")).unwrap(), users, "what is listed can be read");
     });
 }
 

@@ -1,6 +1,5 @@
 //! Which arguments of a command are keys, and what it does to them, in the terms of Redis 7.
 
-use super::table::Id;
 use crate::protocol::parse::integer;
 use bytes::Bytes;
 
@@ -110,21 +109,6 @@ impl Keys {
     }
 }
 
-/// What a command does to its keys, if options or a subcommand decide that.
-pub(super) fn flags_by_arguments(id: Id, arguments: &[Bytes]) -> Option<Flags> {
-    let has = |first: usize, word: &[u8]| arguments.iter().skip(first).any(|of| of.eq_ignore_ascii_case(word));
-    match id {
-        Id::Set if has(3, b"get") => Some(CHANGE),
-        Id::Bitfield if !has(2, b"set") && !has(2, b"incrby") => Some(ACCESS),
-        Id::Xgroup => match arguments.get(1)?.to_ascii_lowercase().as_slice() {
-            b"destroy" | b"delconsumer" => Some(DELETE),
-            b"setid" => Some(UPDATE),
-            _ => None,
-        },
-        _ => None,
-    }
-}
-
 /// Where GEORADIUS keeps what it finds.
 pub(super) fn kept_places(arguments: &[Bytes]) -> Option<&Bytes> {
     let is_name = |word: &Bytes| [&b"store"[..], b"storedist"].iter().any(|name| word.eq_ignore_ascii_case(name));
@@ -138,34 +122,4 @@ pub(super) fn kept_places(arguments: &[Bytes]) -> Option<&Bytes> {
 /// Whether a subcommand of ANNULUS is one of a key.
 pub(super) fn names_key(arguments: &[Bytes]) -> bool {
     arguments.get(1).is_some_and(|word| word.eq_ignore_ascii_case(b"get") || word.eq_ignore_ascii_case(b"where"))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::catalogue::table::Spec;
-
-    #[test]
-    fn keys_are_found() {
-        let keys = |line: &str| {
-            let arguments: Vec<Bytes> = line.split(' ').map(|word| Bytes::from(word.to_owned())).collect();
-            let spec = Spec::find(&arguments[0]).unwrap();
-            spec.keys_of(&arguments)
-                .map(|key| String::from_utf8_lossy(key).into_owned())
-                .collect::<Vec<_>>()
-                .join(" ")
-        };
-        assert_eq!(keys("mset a 1 b 2"), "a b");
-        assert_eq!(keys("del a b c"), "a b c");
-        assert_eq!(keys("set a b EX 1"), "a");
-        assert_eq!(keys("ping a"), "");
-        assert_eq!(keys("get"), "");
-        assert_eq!(keys("georadius a 1 2 3 km store b"), "a b");
-        assert_eq!(keys("georadiusbymember a store 3 km count 1 storedist b"), "a b");
-        assert_eq!(keys("georadius a 1 2 3 km store store count 5"), "a store");
-        assert_eq!(keys("annulus"), "");
-        assert_eq!(keys("fcall f 2 a b c"), "a b");
-        assert_eq!(keys("xread count 2 streams a b 0 0"), "a b");
-        assert_eq!(keys("xreadgroup group streams c streams a >"), "a");
-    }
 }

@@ -450,11 +450,7 @@ impl<'a> Collection<'a> {
         }
         let trees = self.trees.into_iter().map(Tree::into_flat).collect();
         flat::write(self.store, self.key, self.kind, trees, self.head.rest).await?;
-        if self.is_there {
-            Ok(())
-        } else {
-            super::several_keys::expire(self.store, self.key, self.expires_at_ms).await
-        }
+        if self.is_there { Ok(()) } else { self.store.expire(self.key, self.expires_at_ms).await }
     }
 
     /// Writes the pages that have changed, and deletes those that are not used any more.

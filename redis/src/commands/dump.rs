@@ -2,7 +2,7 @@
 
 use super::store::{Found, Store};
 use super::stream_trees::Stream;
-use super::{hashes, lists, sets, several_keys, sorted_sets};
+use super::{hashes, lists, sets, sorted_sets};
 use crate::protocol::error::CommandError;
 use crate::protocol::parse::integer;
 use crate::protocol::reply::Reply;
@@ -91,7 +91,7 @@ async fn write(
         Value::SortedSet(members) => drop(sorted_sets::write(store, key, members).await?),
         Value::Stream(stream) => Stream::filled(store, key, stream).save().await?,
     }
-    several_keys::expire(store, key, expires_at_ms).await
+    store.expire(key, expires_at_ms).await
 }
 
 #[derive(Default)]

@@ -2,8 +2,8 @@
 
 use super::collection::keys_of;
 use super::fields::Hash;
-use super::hashes;
-use super::store::{Store, positive};
+use super::hashes::{self, NOT_POSITIVE, named};
+use super::store::Store;
 use super::ttl::{From, Unit, moment, time_option};
 use crate::protocol::error::{CommandError, shown};
 use crate::protocol::parse::integer;
@@ -14,23 +14,9 @@ use dynamo::object::{ExpiryCondition, Kind};
 /// The last moment that a field can expire at, as in Redis, in milliseconds since 1970: in the year 4199.
 const LAST_MS: u64 = (1 << 46) - 1;
 
-/// What is said of a number of fields that is none.
-pub(super) const NOT_POSITIVE: &str = "ERR Number of fields must be a positive integer";
 const TWO_TIMES: CommandError =
     CommandError::Fixed("ERR Only one of EX, PX, EXAT, PXAT or KEEPTTL arguments can be specified");
 const TWO_CONDITIONS: CommandError = CommandError::Fixed("ERR Only one of FXX or FNX arguments can be specified");
-
-/// The fields of `FIELDS numfields field [field …]`.
-pub(super) fn named<'a>(arguments: &'a [Bytes], not_positive: &'static str) -> Result<&'a [Bytes], CommandError> {
-    let [word, count, fields @ ..] = arguments else { return Err(CommandError::Syntax) };
-    if !word.eq_ignore_ascii_case(b"fields") {
-        return Err(CommandError::Fixed("ERR Mandatory argument FIELDS is missing or not at the right position"));
-    }
-    if positive(count).ok_or(CommandError::Fixed(not_positive))? != fields.len() {
-        return Err(CommandError::Fixed("ERR The `numfields` parameter must match the number of arguments"));
-    }
-    Ok(fields)
-}
 
 /// When a field expires that was given this number, in milliseconds since 1970.
 fn field_expires_at(

@@ -1,10 +1,9 @@
 //! Hashes: HSET, HGET, HGETALL and the like.
 
 use super::collection::keys_of;
-use super::field_expiry;
 use super::fields::{Hash, TimedEntry};
 use super::sets::{PartScan, count_to_draw, draw};
-use super::store::{Found, Store};
+use super::store::{Found, Store, positive};
 use crate::collections::{Entry, hash_prefixed, name_of};
 use crate::protocol::error::CommandError;
 use crate::protocol::reply::Reply;
@@ -12,11 +11,26 @@ use crate::rdb;
 use bytes::Bytes;
 use dynamo::object::Kind;
 
+/// What is said of a number of fields that is none.
+pub(super) const NOT_POSITIVE: &str = "ERR Number of fields must be a positive integer";
+
 /// A field with its value.
 type Field = (Bytes, Bytes);
 
 fn field(entry: Entry) -> Field {
     (name_of(&entry.key), entry.value)
+}
+
+/// The fields of `FIELDS numfields field [field …]`.
+pub(super) fn named<'a>(arguments: &'a [Bytes], not_positive: &'static str) -> Result<&'a [Bytes], CommandError> {
+    let [word, count, fields @ ..] = arguments else { return Err(CommandError::Syntax) };
+    if !word.eq_ignore_ascii_case(b"fields") {
+        return Err(CommandError::Fixed("ERR Mandatory argument FIELDS is missing or not at the right position"));
+    }
+    if positive(count).ok_or(CommandError::Fixed(not_positive))? != fields.len() {
+        return Err(CommandError::Fixed("ERR The `numfields` parameter must match the number of arguments"));
+    }
+    Ok(fields)
 }
 
 /// `HSET key field value [field value …]` and `HMSET`
@@ -94,7 +108,7 @@ async fn take(store: &Store<'_>, key: &Bytes, fields: &[Bytes]) -> Result<Vec<Op
 /// `HGETDEL key FIELDS numfields field [field …]`, in a transaction.
 pub(crate) async fn hgetdel(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     store.read(&arguments[1]).await?.of_kind(Kind::Hash)?;
-    let fields = field_expiry::named(&arguments[2..], field_expiry::NOT_POSITIVE)?;
+    let fields = named(&arguments[2..], NOT_POSITIVE)?;
     let taken = take(store, &arguments[1], fields).await?;
     Ok(Reply::Array(taken.into_iter().map(|value| value.map_or(Reply::Null, Reply::Bulk)).collect()))
 }

@@ -8,7 +8,7 @@ use super::store::{Found, Scope, Store, parse_database};
 use crate::protocol::error::CommandError;
 use crate::protocol::reply::Reply;
 use bytes::Bytes;
-use dynamo::object::{Change, ExpiryCondition, Kind};
+use dynamo::object::{Change, Kind};
 
 const NO_SUCH_KEY: CommandError = CommandError::Fixed("ERR no such key");
 
@@ -125,14 +125,7 @@ pub(crate) async fn store_computed(store: &Store<'_>, key: &Bytes, found: &Found
     };
     store.delete(key.clone()).await?;
     store.change(key, change).await?;
-    expire(store, key, visible.expires_at_ms).await
-}
-
-pub(super) async fn expire(store: &Store<'_>, key: &Bytes, at_ms: Option<u64>) -> Result<(), CommandError> {
-    if at_ms.is_some() {
-        store.change(key, Change::Expire { at_ms, only: ExpiryCondition::Always, read: false }).await?;
-    }
-    Ok(())
+    store.expire(key, visible.expires_at_ms).await
 }
 
 /// `SMOVE source destination member`

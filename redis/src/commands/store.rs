@@ -8,7 +8,9 @@ use crate::protocol::parse::integer;
 use crate::protocol::reply::Protocol;
 use crate::store::{Causality, Consistency, KeyValue, RequestError, Write, Written};
 use bytes::Bytes;
-use dynamo::object::{Change, Kind, Object, Outcome, Payload, Refusal, Visible, packed, stored_string};
+use dynamo::object::{
+    Change, ExpiryCondition, Kind, Object, Outcome, Payload, Refusal, Visible, packed, stored_string,
+};
 use dynamo::ring::LEVEL_FIRST;
 use std::net::IpAddr;
 use std::ops::Deref;
@@ -156,6 +158,14 @@ impl<'a> Store<'a> {
             Outcome::Refused(refusal) => Err(CommandError::Refused(refusal)),
             outcome => Ok(outcome),
         }
+    }
+
+    /// Has a key that was just written expire, if there is a time for that.
+    pub(super) async fn expire(&self, key: &Bytes, at_ms: Option<u64>) -> Result<(), CommandError> {
+        if at_ms.is_some() {
+            self.change(key, Change::Expire { at_ms, only: ExpiryCondition::Always, read: false }).await?;
+        }
+        Ok(())
     }
 
     /// Carries out a change that answers a number.

@@ -111,7 +111,7 @@ pub(crate) async fn persist(store: &Store<'_>, key: &Bytes) -> Result<Reply, Com
 /// `GETEX key [EX seconds | PX milliseconds | EXAT seconds | PXAT milliseconds | PERSIST]`
 pub(crate) async fn getex(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let at_ms = match &arguments[2..] {
-        [] => return super::strings::get(store, &arguments[1]).await,
+        [] => return Ok(store.string(&arguments[1]).await?.map_or(Reply::Null, Reply::Bulk)),
         [option] if option.eq_ignore_ascii_case(b"persist") => None,
         [option, number] => {
             let time = time_option(&option.to_ascii_lowercase()).ok_or(CommandError::Syntax)?;

@@ -14,7 +14,7 @@ use crate::protocol::error::CommandError;
 use crate::protocol::output::Output;
 use crate::protocol::reply::{Protocol, Reply};
 use crate::store::{KeyValue, Programs, Ran, Snapshot};
-use crate::users::acl;
+use crate::users::acl_file;
 use crate::users::user::User;
 use bytes::Bytes;
 use dynamo::object::Object;
@@ -150,7 +150,7 @@ fn place(store: &SnapshotStore, placed: &Placed) -> Result<(), CommandError> {
 
 /// A user from a line; `None`: one with all rights. A line that cannot be read is a user without rights.
 fn user_of(line: &str) -> Option<Arc<User>> {
-    let known = || acl::parse(line).ok()?.into_values().next();
+    let known = || acl_file::parse(line).ok()?.into_values().next();
     (!line.is_empty()).then(|| known().unwrap_or_else(|| Arc::new(User::nobody(String::new()))))
 }
 

@@ -1,7 +1,7 @@
 //! Users that the operator gives beside those of the ACL file: one for each `KeyValueUser`. They belong to several teams, so a line that
-//! cannot be used concerns nobody but its user.
+//! cannot be used concerns only its user.
 
-use super::acl::{AclError, Users, parse};
+use super::acl_file::{AclError, Users, parse};
 use super::user::{digits, hash};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;

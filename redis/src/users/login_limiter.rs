@@ -6,7 +6,7 @@
 //! Names that no user has share one entry for each address, so that inventing names does not push out the entries of users. What a
 //! client is told depends on all wrong logins from its address, and not on whether there is such a user.
 
-use super::acl::LoginError;
+use super::service_account::TokenError;
 use super::user::{PasswordHash, hash};
 use parking_lot::Mutex;
 use quick_cache::sync::Cache;
@@ -25,6 +25,22 @@ const REMEMBERED_MAX: usize = 10_000;
 
 /// Address, and hash of the user name; `None`: all wrong logins from there.
 type Source = (IpAddr, Option<PasswordHash>);
+
+/// Why a login was refused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum LoginError {
+    /// There is no such user, it is disabled, or its password is another.
+    #[error("invalid username-password pair or user is disabled.")]
+    Wrong,
+    /// The same, or the password was not looked at.
+    #[error(
+        "too many wrong passwords from this address; this one was wrong or was not checked: try again in a second"
+    )]
+    TooMany,
+    /// The password is a token of a `ServiceAccount`, and not a good one.
+    #[error("{0}")]
+    Token(TokenError),
+}
 
 /// Recent logins.
 #[derive(Debug)]

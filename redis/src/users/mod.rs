@@ -1,6 +1,7 @@
-//! Who may do what.
+//! Users, their rights and their logins.
 
 pub(crate) mod acl;
+pub(crate) mod acl_file;
 pub(crate) mod given;
 pub(crate) mod login_limiter;
 pub(crate) mod service_account;

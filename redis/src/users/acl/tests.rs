@@ -1,5 +1,6 @@
 use super::*;
 use crate::catalogue::table::Spec;
+use crate::users::acl_file::parse;
 use bytes::Bytes;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use tracing::span::{Attributes, Id, Record};
