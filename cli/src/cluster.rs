@@ -16,8 +16,8 @@ pub struct Source {
     context: Option<String>,
 }
 
-/// Something that the operator has told.
-pub struct Told {
+/// An Event of a cluster.
+pub struct ClusterEvent {
     /// When, as it was written.
     pub at: String,
     /// `Normal` or `Warning`.
@@ -82,16 +82,16 @@ impl Source {
     }
 
     /// What was told about the resource, oldest first.
-    pub async fn told(&self, name: &str) -> anyhow::Result<Vec<Told>> {
+    pub async fn events(&self, name: &str) -> anyhow::Result<Vec<ClusterEvent>> {
         let api: Api<Event> = Api::namespaced(self.client.clone(), &self.namespace);
         let fields = format!("involvedObject.kind=KeyValueCluster,involvedObject.name={name}");
         let events = api.list(&ListParams::default().fields(&fields)).await.context("reading events")?;
-        let mut told: Vec<Told> = events
+        let mut told: Vec<ClusterEvent> = events
             .into_iter()
             .map(|event| {
                 let last = event.series.and_then(|series| series.last_observed_time).or(event.event_time);
                 let at = last.map(|time| time.0.to_string());
-                Told {
+                ClusterEvent {
                     at: at.or(event.last_timestamp.map(|time| time.0.to_string())).unwrap_or_default(),
                     kind: event.type_.unwrap_or_default(),
                     reason: event.reason.unwrap_or_default(),

@@ -1,7 +1,7 @@
 //! What a cluster is doing and why, in sentences. Pure.
 
 use crate::backups;
-use crate::cluster::Told;
+use crate::cluster::ClusterEvent;
 use dynamo::ring::{MemberState, Phase, Ring};
 use kube::api::DynamicObject;
 use serde_json::Value;
@@ -12,7 +12,7 @@ use std::fmt::Write;
 const EVENTS_MAX: usize = 8;
 
 /// What is wanted, what is, what differs, and what each difference waits for.
-pub fn explain(resource: &DynamicObject, ring: Option<&Ring>, told: &[Told]) -> String {
+pub fn explain(resource: &DynamicObject, ring: Option<&Ring>, told: &[ClusterEvent]) -> String {
     let (spec, status) = (&resource.data["spec"], &resource.data["status"]);
     let name = resource.metadata.name.as_deref().unwrap_or("?");
     let phase = status["phase"].as_str().unwrap_or("Pending");
@@ -53,7 +53,7 @@ pub fn explain(resource: &DynamicObject, ring: Option<&Ring>, told: &[Told]) -> 
     }
     if !told.is_empty() {
         text.push_str("\n\nLately:");
-        for Told { at, kind, reason, message } in told.iter().rev().take(EVENTS_MAX).rev() {
+        for ClusterEvent { at, kind, reason, message } in told.iter().rev().take(EVENTS_MAX).rev() {
             // To the second.
             let at = at.split_once('.').map_or_else(|| at.clone(), |(at, _)| format!("{at}Z"));
             let _ = write!(text, "\n  {at}  {kind:<7} {reason}: {message}");
@@ -191,7 +191,7 @@ mod tests {
                 {"type": "Progressing", "status": "False", "reason": "Settled", "message": "nothing to do"},
             ],
         });
-        let told = |number: usize| Told {
+        let told = |number: usize| ClusterEvent {
             at: format!("10:0{number}.123Z"),
             kind: String::from("Normal"),
             reason: String::from("Scaled"),

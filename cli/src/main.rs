@@ -143,7 +143,7 @@ async fn main() -> anyhow::Result<()> {
             Command::Ring { name } => show::ring(&source.ring(name).await?),
             Command::Moves { name } => show::moves(&source.ring(name).await?),
             Command::Explain { name } => {
-                let (resource, told) = (source.resource(name).await?, source.told(name).await?);
+                let (resource, told) = (source.resource(name).await?, source.events(name).await?);
                 // There may be none yet; that is among what is explained.
                 source.with_context(&explain::explain(&resource, source.ring(name).await.ok().as_ref(), &told))
             }

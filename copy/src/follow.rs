@@ -34,7 +34,7 @@ pub type Changes = Arc<Mutex<Waiting>>;
 
 /// How far the stream of a server was read.
 #[derive(Debug)]
-pub struct Place {
+pub struct StreamPosition {
     /// Of the history that the server has.
     history: String,
     /// Bytes of it.
@@ -46,7 +46,7 @@ pub struct Place {
 /// What tells of changes at a server, until it is dropped.
 pub enum Follower {
     /// All of them, in the order in which they took place.
-    Stream { place: Arc<Place>, task: AbortOnDropHandle<io::Error> },
+    Stream { position: Arc<StreamPosition>, task: AbortOnDropHandle<io::Error> },
     /// Most of them. `are_on`: that is known, or there was one.
     Notifications { task: AbortOnDropHandle<io::Error>, are_on: Arc<AtomicBool> },
     /// Nothing does.
@@ -60,7 +60,7 @@ impl Follower {
         address: &Address,
         control: &mut Link,
         changes: &Changes,
-        before: &[Arc<Place>],
+        before: &[Arc<StreamPosition>],
     ) -> Result<(Self, bool), SourceError> {
         let why = match stream(access, address, control, changes, before).await {
             Err(SourceError::Refused(why)) => why,
@@ -76,8 +76,8 @@ impl Follower {
     }
 
     /// How far the stream was read; `None`: there is none.
-    pub fn place(&self) -> Option<&Arc<Place>> {
-        if let Self::Stream { place, .. } = self { Some(place) } else { None }
+    pub fn position(&self) -> Option<&Arc<StreamPosition>> {
+        if let Self::Stream { position, .. } = self { Some(position) } else { None }
     }
 
     /// Whether it tells of nothing any more.
@@ -98,7 +98,7 @@ impl Follower {
     }
 }
 
-impl Place {
+impl StreamPosition {
     /// Whether everything was read that a server had sent at an offset.
     pub fn has_reached(&self, offset: u64) -> bool {
         self.offset.load(Relaxed) >= offset
@@ -125,13 +125,13 @@ async fn stream(
     address: &Address,
     control: &mut Link,
     changes: &Changes,
-    before: &[Arc<Place>],
+    before: &[Arc<StreamPosition>],
 ) -> Result<(Follower, bool), SourceError> {
     for attempt in 1..=ATTEMPTS {
         let (history, now) = history(control).await?;
-        let earlier = before.iter().find(|place| attempt == 1 && place.history == history);
-        let offset = earlier.map_or(now, |place| place.offset.load(Relaxed));
-        let database = earlier.map_or(UNKNOWN, |place| place.database.load(Relaxed));
+        let earlier = before.iter().find(|position| attempt == 1 && position.history == history);
+        let offset = earlier.map_or(now, |position| position.offset.load(Relaxed));
+        let database = earlier.map_or(UNKNOWN, |position| position.database.load(Relaxed));
         let mut link = Link::open(access, address).await?;
         // Then the server waits for other replicas before it prepares a copy.
         link.ask(&[b"REPLCONF", b"capa", b"eof"]).await.map_err(refused)?;
@@ -142,10 +142,10 @@ async fn stream(
             Ok(Err(error)) => return Err(refused(error)),
             _ => continue,
         }
-        let place = Place { history, offset: offset.into(), database: database.into() };
-        let place = Arc::new(place);
+        let position = StreamPosition { history, offset: offset.into(), database: database.into() };
+        let position = Arc::new(position);
         let (incoming, outgoing) = link.split();
-        let (read, changes) = (place.clone(), changes.clone());
+        let (read, changes) = (position.clone(), changes.clone());
         let task = tokio::spawn(async move {
             tokio::select! {
                 // What is acknowledged counts for WAIT: nothing is.
@@ -153,10 +153,10 @@ async fn stream(
                 error = read_stream(incoming, &read, &changes) => error,
             }
         });
-        let follower = Follower::Stream { place: place.clone(), task: AbortOnDropHandle::new(task) };
+        let follower = Follower::Stream { position: position.clone(), task: AbortOnDropHandle::new(task) };
         if database == UNKNOWN {
             let mut primary = primary_of(access, control).await?;
-            learn_database(primary.as_mut().unwrap_or(control), &place).await?;
+            learn_database(primary.as_mut().unwrap_or(control), &position).await?;
         }
         return Ok((follower, earlier.is_some()));
     }
@@ -180,13 +180,13 @@ async fn primary_of(access: &Access, control: &mut Link) -> Result<Option<Link>,
 
 /// A server names the database in its stream only when it changes. Messages have one too, and change no data: those of a primary, which
 /// replicas pass on.
-async fn learn_database(control: &mut Link, place: &Place) -> Result<(), SourceError> {
+async fn learn_database(control: &mut Link, position: &StreamPosition) -> Result<(), SourceError> {
     let other = control.ask(&[b"SELECT", b"1"]).await;
     if let Err(SourceError::Lost(why)) = &other
         && why.starts_with("ERR")
     {
         // There is only one, as in a cluster.
-        place.database.store(0, Relaxed);
+        position.database.store(0, Relaxed);
         return Ok(());
     }
     other?;
@@ -196,7 +196,7 @@ async fn learn_database(control: &mut Link, place: &Place) -> Result<(), SourceE
     told?;
     control.ask(&[b"PUBLISH", b"annulus:copy", b""]).await?;
     for _ in 0..100 {
-        if place.database.load(Relaxed) != UNKNOWN {
+        if position.database.load(Relaxed) != UNKNOWN {
             return Ok(());
         }
         tokio::time::sleep(PATIENCE / 10).await;
@@ -206,19 +206,19 @@ async fn learn_database(control: &mut Link, place: &Place) -> Result<(), SourceE
 
 async fn read_stream(
     mut incoming: Incoming<impl AsyncRead + Send + Unpin>,
-    place: &Place,
+    position: &StreamPosition,
     changes: &Mutex<Waiting>,
 ) -> io::Error {
-    let (start, before) = (place.offset.load(Relaxed), incoming.bytes);
+    let (start, before) = (position.offset.load(Relaxed), incoming.bytes);
     loop {
         let command = match timeout(SILENCE_MAX, incoming.next(KEY_BYTES_MAX)).await {
             Ok(Ok(command)) => strings(command),
             Ok(Err(error)) => return error,
             Err(_) => return ErrorKind::TimedOut.into(),
         };
-        let database = place.database.load(Relaxed);
+        let database = position.database.load(Relaxed);
         match changed_keys(&command) {
-            ChangedKeys::Database(number) => place.database.store(number, Relaxed),
+            ChangedKeys::Database(number) => position.database.store(number, Relaxed),
             // What comes so early is found by the comparison that follows.
             ChangedKeys::Keys(_) if database == UNKNOWN => {}
             ChangedKeys::Keys(keys) => {
@@ -229,7 +229,7 @@ async fn read_stream(
             }
             ChangedKeys::All => changes.lock().overflow(),
         }
-        place.offset.store(start + incoming.bytes - before, Relaxed);
+        position.offset.store(start + incoming.bytes - before, Relaxed);
     }
 }
 
@@ -306,9 +306,9 @@ async fn read_notifications(
 /// The key that a notification is about: its channel is `__keyevent@DATABASE__:EVENT`.
 fn changed(message: &[Bytes]) -> Option<Key> {
     let [kind, _, channel, name] = message else { return None };
-    let place = channel.strip_prefix(b"__keyevent@").filter(|_| kind == "pmessage")?;
-    let digits = place.iter().take_while(|byte| byte.is_ascii_digit()).count();
-    let database = std::str::from_utf8(&place[..digits]).ok()?.parse().ok()?;
+    let rest = channel.strip_prefix(b"__keyevent@").filter(|_| kind == "pmessage")?;
+    let digits = rest.iter().take_while(|byte| byte.is_ascii_digit()).count();
+    let database = std::str::from_utf8(&rest[..digits]).ok()?.parse().ok()?;
     Some(Key { database, name: name.clone() })
 }
 
@@ -324,18 +324,18 @@ mod tests {
     #[tokio::test]
     async fn a_stream_tells_which_keys_have_changed_and_how_far_it_was_read() {
         let (changes, now) = (Mutex::new(Waiting::new(10_000)), Instant::now() + SILENCE_MAX);
-        let place = Place { history: String::new(), offset: 100.into(), database: UNKNOWN.into() };
+        let position = StreamPosition { history: String::new(), offset: 100.into(), database: UNKNOWN.into() };
         let lines = ["SET early 1", "SELECT 0", "SET a 1", "SELECT 3", "DEL b c", "PING", "MOVE b 1"];
         let bytes: Vec<u8> = lines.iter().flat_map(|line| command(line)).collect();
-        let ended = read_stream(Incoming::new(&bytes[..]), &place, &changes).await;
+        let ended = read_stream(Incoming::new(&bytes[..]), &position, &changes).await;
         assert_eq!(ended.kind(), ErrorKind::UnexpectedEof);
-        assert!(place.has_reached(100 + bytes.len() as u64) && !place.has_reached(101 + bytes.len() as u64));
+        assert!(position.has_reached(100 + bytes.len() as u64) && !position.has_reached(101 + bytes.len() as u64));
         let keys = changes.lock().take(9, now);
         let told: Vec<_> =
             keys.iter().map(|key| format!("{}/{}", key.database, String::from_utf8_lossy(&key.name))).collect();
         assert_eq!(told, ["0/a", "3/b", "3/c", "1/b"]);
 
-        read_stream(Incoming::new(&command("FLUSHALL")[..]), &place, &changes).await;
+        read_stream(Incoming::new(&command("FLUSHALL")[..]), &position, &changes).await;
         assert!(changes.lock().has_overflowed(), "any key may have changed");
     }
 

@@ -15,7 +15,7 @@ use follow::Changes;
 pub use link::Access;
 use link::SourceError;
 use parking_lot::Mutex;
-use source::{Known, Source};
+use source::{ResumeState, Source};
 use std::sync::Arc;
 use std::time::Duration;
 use waiting::Waiting;
@@ -115,7 +115,7 @@ async fn follow(
     goes_on: bool,
     progress: &Progress,
 ) -> Result<(), Error> {
-    let (mut known, mut was_there) = (Known::default(), false);
+    let (mut known, mut was_there) = (ResumeState::default(), false);
     progress.update(|report| report.phase = Phase::Running);
     loop {
         let lost = match Source::open(access, changes, &known).await {

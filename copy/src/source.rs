@@ -1,6 +1,6 @@
 //! A source as a whole: one server, or all primaries of a cluster.
 
-use super::follow::{Changes, Follower, Place, history};
+use super::follow::{Changes, Follower, StreamPosition, history};
 use super::link::{Access, Address, Link, Reply, Requests, SourceError};
 use annulus_redis::rdb::{self, Key, Value};
 use bytes::Bytes;
@@ -33,9 +33,9 @@ pub struct Source {
 
 /// What was known of a source when it was lost.
 #[derive(Default)]
-pub struct Known {
+pub struct ResumeState {
     /// Where its changes were read to.
-    places: Vec<Arc<Place>>,
+    positions: Vec<Arc<StreamPosition>>,
     addresses: Vec<Address>,
 }
 
@@ -82,7 +82,11 @@ pub struct Cursor {
 
 impl Source {
     /// Connects to all servers and follows their changes. Returns whether none was missed since it was `known`.
-    pub async fn open(access: &Access, changes: &Changes, known: &Known) -> Result<(Self, bool), SourceError> {
+    pub async fn open(
+        access: &Access,
+        changes: &Changes,
+        known: &ResumeState,
+    ) -> Result<(Self, bool), SourceError> {
         let (mut first, asked) = any_server(access, known).await?;
         let (mut addresses, mut slots) = (Vec::new(), Vec::new());
         for range in slots_of(&mut first).await? {
@@ -101,7 +105,7 @@ impl Source {
         for address in addresses {
             let mut link = Link::open(access, &address).await?;
             let (follower, missed_nothing) =
-                Follower::begin(access, &address, &mut link, changes, &known.places).await?;
+                Follower::begin(access, &address, &mut link, changes, &known.positions).await?;
             all &= missed_nothing;
             servers.push(Server { address, link, database: 0, follower });
         }
@@ -109,16 +113,16 @@ impl Source {
     }
 
     /// What helps to find it again.
-    pub fn known(&self) -> Known {
-        Known {
-            places: self.servers.iter().filter_map(|server| server.follower.place().cloned()).collect(),
+    pub fn known(&self) -> ResumeState {
+        ResumeState {
+            positions: self.servers.iter().filter_map(|server| server.follower.position().cloned()).collect(),
             addresses: self.servers.iter().map(|server| server.address.clone()).collect(),
         }
     }
 
     /// Whether it tells of each change.
     pub fn tells_all(&self) -> bool {
-        self.servers.iter().all(|server| server.follower.place().is_some())
+        self.servers.iter().all(|server| server.follower.position().is_some())
     }
 
     /// Whether it may be that some server tells of no changes at all.
@@ -138,7 +142,11 @@ impl Source {
     pub async fn offsets(&mut self) -> Result<Vec<u64>, SourceError> {
         let mut offsets = Vec::new();
         for server in &mut self.servers {
-            offsets.push(if server.follower.place().is_some() { history(&mut server.link).await?.1 } else { 0 });
+            offsets.push(if server.follower.position().is_some() {
+                history(&mut server.link).await?.1
+            } else {
+                0
+            });
         }
         Ok(offsets)
     }
@@ -146,7 +154,9 @@ impl Source {
     /// Whether all is known that had changed at these offsets.
     pub fn has_told(&self, offsets: &[u64]) -> bool {
         let mut servers = self.servers.iter().zip(offsets);
-        servers.all(|(server, offset)| server.follower.place().is_none_or(|place| place.has_reached(*offset)))
+        servers.all(|(server, offset)| {
+            server.follower.position().is_none_or(|position| position.has_reached(*offset))
+        })
     }
 
     /// How many keys there are.
@@ -330,7 +340,7 @@ impl Server {
 }
 
 /// A connection to the server that was named or, if that is gone, to another one that is known.
-async fn any_server(access: &Access, known: &Known) -> Result<(Link, Address), SourceError> {
+async fn any_server(access: &Access, known: &ResumeState) -> Result<(Link, Address), SourceError> {
     let named = Link::open(access, &access.address).await;
     let Err(SourceError::Lost(_)) = &named else { return Ok((named?, access.address.clone())) };
     for address in &known.addresses {
@@ -427,7 +437,7 @@ mod tests {
             }
         });
         let (access, changes) = (Access::read(&url, &BTreeMap::new()), Mutex::new(Waiting::new(1000)));
-        let (mut source, _) = Source::open(&access.unwrap(), &Arc::new(changes), &Known::default()).await?;
+        let (mut source, _) = Source::open(&access.unwrap(), &Arc::new(changes), &ResumeState::default()).await?;
         let (mut cursor, mut keys) = (Cursor::default(), Vec::new());
         while let Some(page) = source.list(&mut cursor).await? {
             let name = |key: Key| format!("{}/{}", key.database, String::from_utf8_lossy(&key.name));

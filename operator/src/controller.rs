@@ -13,7 +13,7 @@ use crate::crd::{KeyValueCluster, KeyValueClusterStatus};
 use crate::jobs::JobReport;
 use crate::metrics::{ClusterLabels, Metrics};
 use crate::nodes::{Credentials, GrpcNodes};
-use crate::observe::{ObserveError, Seen, StrandedSince, Surroundings, observe};
+use crate::observe::{ObserveError, Seen, StableObjects, StrandedSince, observe};
 use crate::ownership::{FIELD_MANAGER, template_editor};
 use crate::refusal::Refusals;
 use crate::status::{Round, status};
@@ -41,8 +41,8 @@ use std::time::{Duration, Instant};
 const BEAT: Duration = Duration::from_secs(1);
 /// How many beats a round that failed waits for the next.
 const BEATS_AFTER_ERROR: u32 = 3;
-/// For so many beats surroundings are taken for what they were.
-const BEATS_OF_SURROUNDINGS: u32 = 5;
+/// For so many beats stable objects are not read again.
+const BEATS_OF_STABLE_OBJECTS: u32 = 5;
 
 /// A round that did not get to its end. The next one starts from what is then observed.
 #[derive(Debug, thiserror::Error)]
@@ -84,7 +84,7 @@ struct Memory {
     published: Option<Published>,
     refreshed: Option<Instant>,
     /// When they were read, too.
-    surroundings: Option<(Instant, Surroundings)>,
+    stable: Option<(Instant, StableObjects)>,
     /// The same of the cluster's keys.
     credentials: Option<(Instant, Arc<Credentials>)>,
     /// What all nodes speak to each other with, by their own word.
@@ -284,7 +284,7 @@ async fn reconcile(cached: Arc<KeyValueCluster>, operator: Arc<Operator>) -> Res
 
 /// One round.
 async fn round(operator: &Operator, cluster: &KeyValueCluster) -> Result<Action, RoundError> {
-    let (began, earlier) = (Instant::now(), surroundings(operator, cluster));
+    let (began, earlier) = (Instant::now(), recent_stable_objects(operator, cluster));
     // Without credentials no node answers and no ring is verified. The status tells why, and nothing is planned.
     let (credentials, without) = match credentials(operator, cluster).await {
         Ok(credentials) => (Some(credentials), None),
@@ -302,8 +302,8 @@ async fn round(operator: &Operator, cluster: &KeyValueCluster) -> Result<Action,
         }
     }
     if earlier.is_none() {
-        let read = (Instant::now(), seen.surroundings.clone());
-        operator.remember(cluster, |memory| memory.surroundings = Some(read));
+        let read = (Instant::now(), seen.stable.clone());
+        operator.remember(cluster, |memory| memory.stable = Some(read));
     }
     operator.remember(cluster, |memory| memory.credentials_in_use = credentials::in_use(&seen.observed));
     operator.note_users(cluster, InForce::of(&seen.observed));
@@ -419,20 +419,20 @@ fn put_off(
     published.filter(|last| last.generation == generation)?.rest(beat, now)
 }
 
-/// How long a round waits for the next. `earlier`: whether it went by surroundings that were read before.
+/// How long a round waits for the next. `earlier`: whether it went by stable objects that were read before.
 fn pause(beat: Duration, resync: Duration, busy: bool, earlier: bool) -> Duration {
     match busy {
         true => beat,
         // What brought the round about may be a change to those.
-        false if earlier => (beat * BEATS_OF_SURROUNDINGS).min(resync),
+        false if earlier => (beat * BEATS_OF_STABLE_OBJECTS).min(resync),
         false => resync,
     }
 }
 
 /// What was read of them, if that was not long ago.
-fn surroundings(operator: &Operator, cluster: &KeyValueCluster) -> Option<Surroundings> {
-    let (read, surroundings) = operator.remember(cluster, |memory| memory.surroundings.clone())?;
-    (read.elapsed() < operator.beat * BEATS_OF_SURROUNDINGS).then_some(surroundings)
+fn recent_stable_objects(operator: &Operator, cluster: &KeyValueCluster) -> Option<StableObjects> {
+    let (read, stable) = operator.remember(cluster, |memory| memory.stable.clone())?;
+    (read.elapsed() < operator.beat * BEATS_OF_STABLE_OBJECTS).then_some(stable)
 }
 
 /// Fills in what only the clock knows: whether an epoch was published just now, and whether objects are due to be
@@ -464,7 +464,7 @@ async fn note(
         if all_written {
             memory.refreshed = Some(now);
             memory.template_checked = applied.generation.or(memory.template_checked);
-            memory.surroundings = None;
+            memory.stable = None;
         }
     });
     tracing::debug!(cluster = cluster.name_any(), action = action.code(), "action completed");
@@ -513,7 +513,7 @@ async fn report(
         volumes_in_use: &seen.volumes_in_use,
         left_volumes: &seen.left.names,
         authority_is_new: seen.authority_is_new,
-        password_since: seen.surroundings.password_since(),
+        password_since: seen.stable.password_since(),
         now: Timestamp::now(),
     });
     let now = jobs.added_to(now);
@@ -593,7 +593,7 @@ mod tests {
         assert_eq!(pause(beat, resync, true, true), beat);
         assert_eq!(pause(beat, resync, false, false), resync);
         let next = pause(beat, resync, false, true);
-        assert!(next >= beat * BEATS_OF_SURROUNDINGS, "what was read is too old by then");
+        assert!(next >= beat * BEATS_OF_STABLE_OBJECTS, "what was read is too old by then");
         assert!(next < resync);
     }
 }

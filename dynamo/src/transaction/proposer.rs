@@ -301,8 +301,8 @@ impl Proposer {
         let progress = match &mut self.phase {
             Phase::Preparing { quorum, found, has, .. } => match answer {
                 Some(Answer::Promised(theirs)) => {
-                    let place = theirs.as_ref().map(Proposal::place);
-                    match place.cmp(&found.as_ref().map(Proposal::place)) {
+                    let rank = theirs.as_ref().map(Proposal::rank);
+                    match rank.cmp(&found.as_ref().map(Proposal::rank)) {
                         Ordering::Less => {}
                         Ordering::Equal => has.push(from),
                         Ordering::Greater => (*found, *has) = (theirs, vec![from]),

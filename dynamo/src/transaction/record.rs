@@ -57,7 +57,7 @@ impl Record {
     pub fn lacks(&self, proposal: &Proposal) -> Vec<Bytes> {
         let Some(mine) = self.accepted.as_ref().filter(|_| !self.decided) else { return Vec::new() };
         // One that is late, or is refused, needs nothing.
-        let is_late = mine.place() >= proposal.place() || proposal.ballot < self.promised;
+        let is_late = mine.rank() >= proposal.rank() || proposal.ballot < self.promised;
         if is_late || mine.id == proposal.id || mine.is_decided_by(proposal) {
             return Vec::new();
         }
@@ -71,7 +71,7 @@ impl Record {
     /// [`Rejection`].
     pub fn accept(&mut self, mut proposal: Proposal) -> Result<Vec<Item>, Rejection> {
         self.check_promise(proposal.ballot).map_err(Rejection::Promised)?;
-        if self.accepted.as_ref().is_some_and(|mine| mine.place() >= proposal.place()) {
+        if self.accepted.as_ref().is_some_and(|mine| mine.rank() >= proposal.rank()) {
             // It has arrived before.
             return Ok(Vec::new());
         }
@@ -141,7 +141,7 @@ impl Record {
 
 impl Proposal {
     /// Higher than that of every proposal before it.
-    pub(super) fn place(&self) -> (BallotNumber, u64) {
+    pub(super) fn rank(&self) -> (BallotNumber, u64) {
         (self.ballot, self.number)
     }
 

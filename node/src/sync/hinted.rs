@@ -36,7 +36,7 @@ pub struct Delivery {
 }
 
 /// Where a hint has gone.
-struct Given {
+struct Handoff {
     /// Whether all holders have it.
     to_all: bool,
     /// Sent for that.
@@ -64,11 +64,11 @@ impl Delivery {
         let targets = self.puller.replica.hints.targets();
         backoff.keep(&targets);
         let Some(installed) = self.puller.ring.load() else { return Vec::new() };
-        let surroundings = |target: Uuid| {
+        let conditions = |target: Uuid| {
             (target, DeliveryConditions::of(&installed.view, target, |index| self.is_reached(&installed, index)))
         };
         let (reached, others): (Vec<_>, Vec<_>) =
-            targets.into_iter().map(surroundings).partition(|(_, seen)| seen.is_reached());
+            targets.into_iter().map(conditions).partition(|(_, seen)| seen.is_reached());
         let (targets, now) = (reached.into_iter().chain(others), Instant::now());
         targets
             .filter_map(|(target, seen)| backoff.begin(target, seen, now).then_some(target))
@@ -113,9 +113,9 @@ impl Delivery {
             .map(|hint| async move { (self.give(installed, target, &hint).await, hint) })
             .buffer_unordered(AT_ONCE_MAX);
         let (mut delivered, mut bytes) = (Vec::new(), 0);
-        while let Some((given, hint)) = answers.next().await {
-            bytes += given.bytes;
-            if given.to_all || fault_injection::is("hint-dropped-unacknowledged") {
+        while let Some((handoff, hint)) = answers.next().await {
+            bytes += handoff.bytes;
+            if handoff.to_all || fault_injection::is("hint-dropped-unacknowledged") {
                 delivered.push(hint);
             } else {
                 walked.oldest_ms = written_ms(&hint).into_iter().chain(walked.oldest_ms).min();
@@ -130,16 +130,16 @@ impl Delivery {
 
     /// Gives the object to all that must have it before the hint is removed. If one does not take it the hint stays, and is
     /// tried again.
-    async fn give(&self, installed: &Installed, target: Uuid, hint: &HeldHint) -> Given {
-        let mut given = Given { to_all: true, bytes: 0 };
+    async fn give(&self, installed: &Installed, target: Uuid, hint: &HeldHint) -> Handoff {
+        let mut handoff = Handoff { to_all: true, bytes: 0 };
         for receiver in receivers(installed, target, hint) {
             if !self.is_reached(installed, receiver) || !self.store_at(installed, receiver, hint).await {
-                given.to_all = false;
-                return given;
+                handoff.to_all = false;
+                return handoff;
             }
-            given.bytes += (hint.key.len() + hint.object.len()) as u64;
+            handoff.bytes += (hint.key.len() + hint.object.len()) as u64;
         }
-        given
+        handoff
     }
 
     async fn store_at(&self, installed: &Installed, receiver: MemberIndex, hint: &HeldHint) -> bool {

@@ -5,16 +5,16 @@ mod answers;
 mod jobs;
 mod objects;
 mod released;
+mod stable;
 mod stranded;
 mod strays;
-mod surroundings;
 mod troubles;
 
 pub use answers::ask;
 pub use jobs::{SeenJob, SeenJobs, jobs};
 pub use released::{LeftVolumes, unclaimed};
+pub use stable::StableObjects;
 pub use stranded::StrandedSince;
-pub use surroundings::Surroundings;
 
 use crate::api_server::explain;
 use crate::build::{self, BUILT_FROM, Built};
@@ -75,7 +75,7 @@ pub struct Seen {
     /// Whether nodes are going over to a new certificate authority.
     pub authority_is_new: bool,
     /// What may be taken as it is by the next rounds.
-    pub surroundings: Surroundings,
+    pub stable: StableObjects,
     /// Objects in which somebody has changed what the operator had written, and who.
     pub edited: Vec<(String, String)>,
     /// Whether the cluster's user stays as long as its volumes do.
@@ -96,14 +96,14 @@ impl Seen {
     /// Compares what is with what would be built, but for what the API server refuses. A policy that is no longer wanted
     /// differs as well.
     pub fn compare(&mut self, built: &Built, refusals: &Refusals) {
-        let (mut wanted, mut found) = (built.fingerprints(), self.surroundings.fingerprints());
+        let (mut wanted, mut found) = (built.fingerprints(), self.stable.fingerprints());
         let fingerprint =
             |set: &StatefulSet| (("StatefulSet", set.name_any()), set.annotations().get(BUILT_FROM).cloned());
         found.extend(self.stateful_set.as_ref().map(fingerprint));
         for fingerprints in [&mut wanted, &mut found] {
             fingerprints.retain(|(kind, name), _| !refusals.has(kind, name));
         }
-        self.edited = self.surroundings.edited(built);
+        self.edited = self.stable.edited(built);
         self.edited
             .retain(|(object, _)| !object.split_once(' ').is_some_and(|(kind, name)| refusals.has(kind, name)));
         let same = (self.user_kept || built.user_secret.is_none()) && wanted == found && self.edited.is_empty();
@@ -111,7 +111,7 @@ impl Seen {
     }
 }
 
-/// Reads everything that the planner decides from, but for the surroundings if they were read `earlier`.
+/// Reads everything that the planner decides from, but for the stable objects if they were read `earlier`.
 ///
 /// # Errors
 /// [`ObserveError`] when the API server did not answer. A node that does not answer is no error but an observation.
@@ -119,16 +119,16 @@ pub async fn observe(
     client: &Client,
     nodes: &GrpcNodes,
     cluster: &KeyValueCluster,
-    earlier: Option<&Surroundings>,
+    earlier: Option<&StableObjects>,
 ) -> Result<Seen, ObserveError> {
     let (name, namespace) = (cluster.name_any(), cluster.namespace().unwrap_or_default());
     let known_epoch = known_epoch(cluster);
-    let ((stateful_set, config_map, mut pods, claims), mut surroundings) =
-        tokio::try_join!(read(client, cluster), Surroundings::read(client, cluster, earlier))?;
+    let ((stateful_set, config_map, mut pods, claims), mut stable) =
+        tokio::try_join!(read(client, cluster), StableObjects::read(client, cluster, earlier))?;
     let uid = cluster.uid().unwrap_or_default();
     let runs_for_another = |pod: &mut Pod| ownership::runs_for(pod).is_some_and(|other| *other != uid);
     let predecessors = pods.extract_if(.., runs_for_another).map(|pod| pod.name_any()).collect();
-    surroundings.add_zones(client, cluster, &pods).await?;
+    stable.add_zones(client, cluster, &pods).await?;
     let left_workload = stateful_set.as_ref().filter(|found| ownership::stayed_behind(cluster, &found.metadata));
     let left_workload = left_workload.map(|found| objects::left_workload(found, &claims));
     let stateful_set = stateful_set.filter(|found| ownership::controls(cluster, &found.metadata));
@@ -136,8 +136,7 @@ pub async fn observe(
     let unlabelled = strays::unlabelled(client, cluster, stateful_set.as_ref(), &pods).await?;
     let stored = stored(nodes, cluster, config_map.as_ref());
     let now = Timestamp::now();
-    let mut seen_pods: Vec<_> =
-        pods.iter().filter_map(|pod| objects::pod(&name, pod, &surroundings, now)).collect();
+    let mut seen_pods: Vec<_> = pods.iter().filter_map(|pod| objects::pod(&name, pod, &stable, now)).collect();
     seen_pods.sort_by_key(|pod| pod.ordinal);
     answers::ask_all(nodes, &mut seen_pods, &stored, known_epoch).await;
     if let Err(error) = troubles::add(client, &namespace, &mut seen_pods, &claims).await {
@@ -170,7 +169,7 @@ pub async fn observe(
         given_up: cluster.given_up(),
         released,
     };
-    let user_kept = surroundings.user_owners() == Some(&build::user_owners(cluster, &observed.volumes));
+    let user_kept = stable.user_owners() == Some(&build::user_owners(cluster, &observed.volumes));
     Ok(Seen {
         authority_is_new: nodes.credentials.as_ref().is_some_and(|credentials| credentials.authority_is_new),
         observed,
@@ -181,7 +180,7 @@ pub async fn observe(
         volumes_checked,
         volumes_in_use,
         left,
-        surroundings,
+        stable,
         edited: Vec::new(),
         user_kept,
     })
@@ -228,7 +227,7 @@ async fn volumes(
 ) -> (Vec<Volume>, bool) {
     let mut volumes: Vec<_> = claims.iter().filter_map(|claim| objects::volume(cluster, claim)).collect();
     volumes.sort_by_key(|volume| volume.ordinal);
-    match stranded::stranded(client, claims, pods).await {
+    match stranded::volumes(client, claims, pods).await {
         Ok(mut stranded) => {
             volumes.iter_mut().for_each(|volume| volume.stranded = stranded.remove(&volume.name));
             (volumes, true)

@@ -1,6 +1,6 @@
 //! Kubernetes objects as the planner sees them.
 
-use super::surroundings::Surroundings;
+use super::stable::StableObjects;
 use crate::build::{CLUSTER_UID, PEER_PORT, PROVEN, REPLICAS, RESP_PORT, RETRIED, node_address};
 use crate::quantity;
 use crate::validate::NODE_CONTAINER;
@@ -60,7 +60,7 @@ pub(super) fn left_workload(stateful_set: &StatefulSet, claims: &[PersistentVolu
     }
 }
 
-pub(super) fn pod(cluster: &str, pod: &v1::Pod, around: &Surroundings, now: Timestamp) -> Option<Pod> {
+pub(super) fn pod(cluster: &str, pod: &v1::Pod, stable: &StableObjects, now: Timestamp) -> Option<Pod> {
     let name = pod.name_any();
     let ordinal = name.strip_prefix(cluster)?.strip_prefix('-')?.parse().ok()?;
     let status = pod.status.clone().unwrap_or_default();
@@ -98,7 +98,7 @@ pub(super) fn pod(cluster: &str, pod: &v1::Pod, around: &Surroundings, now: Time
         silent_host: host.filter(|_| is_overdue || is_cut_off).cloned(),
         unscheduled_seconds: unscheduled_since.map(seconds_since),
         revision: pod.labels().get("controller-revision-hash").cloned().unwrap_or_default(),
-        zone: host.and_then(|host| around.zone(host)),
+        zone: host.and_then(|host| stable.zone(host)),
         node: Observation::NoAnswer(why_silent(&status)),
         name,
     })
@@ -226,7 +226,7 @@ mod tests {
                 "status": {"conditions": conditions},
             });
             let found = from_value(found).unwrap();
-            pod("demo", &found, &Surroundings::default(), Timestamp::UNIX_EPOCH).unwrap().silent_host
+            pod("demo", &found, &StableObjects::default(), Timestamp::UNIX_EPOCH).unwrap().silent_host
         };
         assert_eq!(silent_host("False", "True").as_deref(), Some("host"));
         assert_eq!(silent_host("False", "False"), None, "the host says so itself");

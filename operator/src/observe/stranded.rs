@@ -16,7 +16,7 @@ use std::time::Instant;
 
 /// Why each of these claims is out of reach for good, by the claim's name. Only claims of pods for which no Node could
 /// be found are looked into.
-pub(super) async fn stranded(
+pub(super) async fn volumes(
     client: &Client,
     claims: &[PersistentVolumeClaim],
     pods: &[Pod],
@@ -134,7 +134,7 @@ fn satisfied(requirement: &NodeSelectorRequirement, value: Option<&String>) -> b
 mod tests {
     #![allow(clippy::unwrap_used)]
 
-    use super::super::{objects, surroundings::Surroundings};
+    use super::super::{objects, stable::StableObjects};
     use super::{StrandedSince, why};
     use annulus_planner::{Answer, Observation, Observed, Pod};
     use annulus_proto::v1::NodeStatus;
@@ -178,7 +178,7 @@ mod tests {
                 true => Observation::Answer(Box::new(Answer::read(status.clone()).unwrap())),
                 false => Observation::NoAnswer("its host is gone, too".to_owned()),
             };
-            let pod = objects::pod("demo", &pod, &Surroundings::default(), an_hour_later).unwrap();
+            let pod = objects::pod("demo", &pod, &StableObjects::default(), an_hour_later).unwrap();
             let mut volume = objects::volume("demo", &claim).unwrap();
             volume.stranded = stranded.then(|| String::from("its host is gone"));
             let other =

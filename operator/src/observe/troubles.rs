@@ -92,7 +92,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
 
     use super::*;
-    use crate::observe::{Surroundings, objects};
+    use crate::observe::{StableObjects, objects};
     use serde_json::{Value, from_value, json};
 
     fn event(fields: Value) -> Event {
@@ -126,7 +126,7 @@ mod tests {
     fn a_pod_whose_claim_waits_for_a_volume_is_explained_by_the_claim() {
         let about = |status: Value, phase: &str| {
             let pod = from_value(json!({"metadata": {"name": "demo-0", "uid": "pod"}, "status": status})).unwrap();
-            let pod = objects::pod("demo", &pod, &Surroundings::default(), Timestamp::UNIX_EPOCH).unwrap();
+            let pod = objects::pod("demo", &pod, &StableObjects::default(), Timestamp::UNIX_EPOCH).unwrap();
             let claim = json!({"metadata": {"name": "data-demo-0", "uid": "claim"}, "status": {"phase": phase}});
             about(&pod, &[from_value(claim).unwrap()])
         };

@@ -105,7 +105,7 @@ async fn a_new_password_for_a_deleted_one_is_told_of() {
         volumes_in_use: &seen.volumes_in_use,
         left_volumes: &seen.left.names,
         authority_is_new: false,
-        password_since: seen.surroundings.password_since(),
+        password_since: seen.stable.password_since(),
         now: Timestamp::now(),
     });
     let said = status.conditions.into_iter().find(|condition| condition.type_ == "AuthRequired").unwrap().message;

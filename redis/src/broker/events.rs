@@ -202,7 +202,7 @@ impl OwnListeners {
 pub struct Listening {
     /// Whether there are any such clients. Keys are written all the time, and few clusters have them.
     is_any: AtomicBool,
-    known: RwLock<Known>,
+    known: RwLock<Announcements>,
 }
 
 /// What a node has announced last.
@@ -216,7 +216,7 @@ struct Announced {
 }
 
 #[derive(Debug, Default)]
-struct Known {
+struct Announcements {
     /// By the incarnation of their node.
     nodes: BTreeMap<Uuid, Announced>,
     classes: Classes,

@@ -146,21 +146,25 @@ fn flags_by_arguments(id: Id, arguments: &[Bytes]) -> Option<Flags> {
     }
 }
 
-/// What most commands do to keys, how, and whether they are fast.
-type Traits = (Access, Plan, bool);
+/// The fields of a [`Spec`] that many commands share.
+struct Traits {
+    access: Access,
+    plan: Plan,
+    fast: bool,
+}
 
-const LOCAL: Traits = (Access::None, Plan::Answer, true);
-const LOCAL_SLOW: Traits = (Access::None, Plan::Answer, false);
-const READ: Traits = (Access::Read, Plan::PerKey, true);
-const READ_SLOW: Traits = (Access::Read, Plan::PerKey, false);
-const WRITE: Traits = (Access::Write, Plan::PerKey, true);
-const WRITE_SLOW: Traits = (Access::Write, Plan::PerKey, false);
-const ATOMIC: Traits = (Access::Write, Plan::Program, true);
-const ATOMIC_SLOW: Traits = (Access::Write, Plan::Program, false);
-const BLOCKING: Traits = (Access::Write, Plan::Wait, false);
-const ALL_KEYS: Traits = (Access::All, Plan::PerKey, false);
+const LOCAL: Traits = Traits { access: Access::None, plan: Plan::Answer, fast: true };
+const LOCAL_SLOW: Traits = Traits { access: Access::None, plan: Plan::Answer, fast: false };
+const READ: Traits = Traits { access: Access::Read, plan: Plan::PerKey, fast: true };
+const READ_SLOW: Traits = Traits { access: Access::Read, plan: Plan::PerKey, fast: false };
+const WRITE: Traits = Traits { access: Access::Write, plan: Plan::PerKey, fast: true };
+const WRITE_SLOW: Traits = Traits { access: Access::Write, plan: Plan::PerKey, fast: false };
+const ATOMIC: Traits = Traits { access: Access::Write, plan: Plan::Program, fast: true };
+const ATOMIC_SLOW: Traits = Traits { access: Access::Write, plan: Plan::Program, fast: false };
+const BLOCKING: Traits = Traits { access: Access::Write, plan: Plan::Wait, fast: false };
+const ALL_KEYS: Traits = Traits { access: Access::All, plan: Plan::PerKey, fast: false };
 
-/// All commands, sorted by name: arity, manner, keys with what is done to them, chapter, summary, and what carries it out if that
+/// All commands, sorted by name: arity, traits, keys with what is done to them, chapter, summary, and what carries it out if that
 /// needs the store. A macro of the given name makes something of them.
 #[rustfmt::skip]
 macro_rules! for_commands {
@@ -182,14 +186,14 @@ macro_rules! for_commands {
     Brpop("brpop", -3, BLOCKING, [all_but_last(1, TAKE)], "list", "Waits for the last element of a list and takes it.") => lists::bpop(store, args, End::Right),
     Brpoplpush("brpoplpush", 4, BLOCKING, [at(1, TAKE), at(2, INSERT)], "list", "Waits for the last element of a list and moves it to another.") => lists::lmove((store, &args[1]), (store, &args[2]), None),
     Bzmpop("bzmpop", -5, BLOCKING, [counted(3, TAKE)], "sorted-set", "Waits for members of any sorted set and takes them.") => sorted_sets::zmpop(store, &args[1..]),
-    Bzpopmax("bzpopmax", -3, (Access::Write, Plan::Wait, true), [all_but_last(1, TAKE)], "sorted-set", "Waits for the member of the highest score and takes it.") => sorted_sets::bzpop(store, args, true),
-    Bzpopmin("bzpopmin", -3, (Access::Write, Plan::Wait, true), [all_but_last(1, TAKE)], "sorted-set", "Waits for the member of the lowest score and takes it.") => sorted_sets::bzpop(store, args, false),
+    Bzpopmax("bzpopmax", -3, Traits { access: Access::Write, plan: Plan::Wait, fast: true }, [all_but_last(1, TAKE)], "sorted-set", "Waits for the member of the highest score and takes it.") => sorted_sets::bzpop(store, args, true),
+    Bzpopmin("bzpopmin", -3, Traits { access: Access::Write, plan: Plan::Wait, fast: true }, [all_but_last(1, TAKE)], "sorted-set", "Waits for the member of the lowest score and takes it.") => sorted_sets::bzpop(store, args, false),
     Client("client", -2, LOCAL_SLOW, [], "connection", "Tells and sets things about connections."),
     Cluster("cluster", -2, LOCAL_SLOW, [], "cluster", "Describes the ring in the terms of Redis Cluster.") => slot_keys::answer(store, args),
     Command("command", -1, LOCAL_SLOW, [], "server", "Describes the commands."),
     Config("config", -2, LOCAL_SLOW, [], "server", "Tells settings, and sets those of SLOWLOG and of notifications."),
     Copy("copy", -3, ATOMIC_SLOW, [at(1, ACCESS), at(2, OVERWRITE)], "generic", "Copies a key.") => several_keys::copy(store, args),
-    Dbsize("dbsize", 1, (Access::All, Plan::PerKey, true), [], "server", "Counts the keys of the cluster.") => keys::dbsize(store),
+    Dbsize("dbsize", 1, Traits { access: Access::All, plan: Plan::PerKey, fast: true }, [], "server", "Counts the keys of the cluster.") => keys::dbsize(store),
     Decr("decr", 2, WRITE, [at(1, CHANGE)], "string", "Takes one from a counter.") => numbers::increment(store, &args[1], -1),
     Decrby("decrby", 3, WRITE, [at(1, CHANGE)], "string", "Takes a number from a counter.") => numbers::decrby(store, args),
     Del("del", -2, WRITE_SLOW, [all(1, REMOVE)], "generic", "Deletes keys, each for itself.") => keys::delete(store, &args[1..]),
@@ -200,16 +204,16 @@ macro_rules! for_commands {
     Dump("dump", 2, READ_SLOW, [at(1, ACCESS)], "generic", "Returns what a key holds in Redis's own format.") => dump::dump(store, &args[1]),
     Echo("echo", 2, LOCAL, [], "connection", "Returns its argument."),
     Eval("eval", -3, ATOMIC_SLOW, [counted(3, CHANGE)], "scripting", "Runs a script over its keys, in one step."),
-    EvalRo("eval_ro", -3, (Access::Read, Plan::Program, false), [counted(3, ACCESS)], "scripting", "Runs a script that does not write."),
+    EvalRo("eval_ro", -3, Traits { access: Access::Read, plan: Plan::Program, fast: false }, [counted(3, ACCESS)], "scripting", "Runs a script that does not write."),
     Evalsha("evalsha", -3, ATOMIC_SLOW, [counted(3, CHANGE)], "scripting", "Runs a script that is known by its SHA-1."),
-    EvalshaRo("evalsha_ro", -3, (Access::Read, Plan::Program, false), [counted(3, ACCESS)], "scripting", "Runs a script that is known by its SHA-1 and does not write."),
+    EvalshaRo("evalsha_ro", -3, Traits { access: Access::Read, plan: Plan::Program, fast: false }, [counted(3, ACCESS)], "scripting", "Runs a script that is known by its SHA-1 and does not write."),
     Exec("exec", 1, WRITE_SLOW, [], "transactions", "Carries out the commands since MULTI."),
     Exists("exists", -2, READ, [all(1, EXISTS)], "generic", "Counts those of the keys that exist.") => keys::exists(store, &args[1..]),
     Expire("expire", -3, WRITE, [at(1, UPDATE)], "generic", "Sets a key's time to live in seconds.") => ttl::expire(store, "expire", args, Unit::Seconds, From::Now),
     Expireat("expireat", -3, WRITE, [at(1, UPDATE)], "generic", "Sets when a key expires, in seconds since 1970.") => ttl::expire(store, "expireat", args, Unit::Seconds, From::Epoch),
     Expiretime("expiretime", 2, READ, [at(1, ACCESS)], "generic", "Tells when a key expires, in seconds since 1970.") => ttl::expiry(store, &args[1], Unit::Seconds),
     Fcall("fcall", -3, ATOMIC_SLOW, [counted(3, CHANGE)], "scripting", "Calls a function of a library, in one step."),
-    FcallRo("fcall_ro", -3, (Access::Read, Plan::Program, false), [counted(3, ACCESS)], "scripting", "Calls a function that does not write."),
+    FcallRo("fcall_ro", -3, Traits { access: Access::Read, plan: Plan::Program, fast: false }, [counted(3, ACCESS)], "scripting", "Calls a function that does not write."),
     Flushall("flushall", -1, ALL_KEYS, [], "server", "Deletes all keys of all databases.") => scan::flush(store, None, &args[1..]),
     Flushdb("flushdb", -1, ALL_KEYS, [], "server", "Deletes all keys of the chosen database.") => scan::flush(store, Some(store.scope.database), &args[1..]),
     Function("function", -2, WRITE_SLOW, [], "scripting", "Keeps libraries of functions for FCALL."),
@@ -372,7 +376,7 @@ macro_rules! for_commands {
     Xlen("xlen", 2, READ, [at(1, EXISTS)], "stream", "Counts the entries of a stream.") => streams::xlen(store, &args[1]),
     Xpending("xpending", -3, READ_SLOW, [at(1, ACCESS)], "stream", "Tells which entries were given and not dealt with.") => stream_groups::xpending(store, args),
     Xrange("xrange", -4, READ_SLOW, [at(1, ACCESS)], "stream", "Returns entries of a stream.") => streams::xrange(store, args, false),
-    Xread("xread", -4, (Access::Read, Plan::Wait, false), [streams(1, ACCESS)], "stream", "Returns what was added to streams, and may wait for it.") => streams::xread(store, args),
+    Xread("xread", -4, Traits { access: Access::Read, plan: Plan::Wait, fast: false }, [streams(1, ACCESS)], "stream", "Returns what was added to streams, and may wait for it.") => streams::xread(store, args),
     Xreadgroup("xreadgroup", -7, BLOCKING, [streams(4, ACCESS)], "stream", "Gives a consumer entries that its group was not given.") => stream_groups::xreadgroup(store, args),
     Xrevrange("xrevrange", -4, READ_SLOW, [at(1, ACCESS)], "stream", "Returns entries of a stream, the last first.") => streams::xrange(store, args, true),
     Xsetid("xsetid", -3, ATOMIC, [at(1, UPDATE)], "stream", "Sets the number of the last entry of a stream.") => streams::xsetid(store, args),
@@ -399,9 +403,9 @@ macro_rules! for_commands {
     Zrank("zrank", -3, READ, [at(1, ACCESS)], "sorted-set", "Returns the place of a member.") => sorted_sets::zrank(store, args, false),
     Zrem("zrem", -3, ATOMIC, [at(1, DELETE)], "sorted-set", "Takes members out of a sorted set.") => sorted_sets::zrem(store, args),
     Zremrangebylex("zremrangebylex", 4, ATOMIC_SLOW, [at(1, DELETE)], "sorted-set", "Removes members by name.") => sorted_sets::zremrange(store, args, By::Name),
-    Zremrangebyrank("zremrangebyrank", 4, ATOMIC_SLOW, [at(1, DELETE)], "sorted-set", "Removes members by place.") => sorted_sets::zremrange(store, args, By::Place),
+    Zremrangebyrank("zremrangebyrank", 4, ATOMIC_SLOW, [at(1, DELETE)], "sorted-set", "Removes members by place.") => sorted_sets::zremrange(store, args, By::Rank),
     Zremrangebyscore("zremrangebyscore", 4, ATOMIC_SLOW, [at(1, DELETE)], "sorted-set", "Removes members by score.") => sorted_sets::zremrange(store, args, By::Score),
-    Zrevrange("zrevrange", -4, READ_SLOW, [at(1, ACCESS)], "sorted-set", "Returns a part of a sorted set, the highest score first.") => sorted_sets::zrange(store, args, Some(By::Place), true),
+    Zrevrange("zrevrange", -4, READ_SLOW, [at(1, ACCESS)], "sorted-set", "Returns a part of a sorted set, the highest score first.") => sorted_sets::zrange(store, args, Some(By::Rank), true),
     Zrevrangebylex("zrevrangebylex", -4, READ_SLOW, [at(1, ACCESS)], "sorted-set", "Returns members by name, the last first.") => sorted_sets::zrange(store, args, Some(By::Name), true),
     Zrevrangebyscore("zrevrangebyscore", -4, READ_SLOW, [at(1, ACCESS)], "sorted-set", "Returns members by score, the highest first.") => sorted_sets::zrange(store, args, Some(By::Score), true),
     Zrevrank("zrevrank", -3, READ, [at(1, ACCESS)], "sorted-set", "Returns the place of a member, from the highest score on.") => sorted_sets::zrank(store, args, true),
@@ -416,7 +420,7 @@ pub(crate) use for_commands;
 
 /// Makes [`Id`] and [`COMMANDS`].
 macro_rules! table {
-    ($names:tt $($id:ident($name:literal, $arity:literal, $manner:expr, $keys:expr, $group:literal, $summary:literal) $(=> $run:expr)?,)*) => {
+    ($names:tt $($id:ident($name:literal, $arity:literal, $traits:expr, $keys:expr, $group:literal, $summary:literal) $(=> $run:expr)?,)*) => {
         /// A served command.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub(crate) enum Id {
@@ -428,9 +432,9 @@ macro_rules! table {
             name: $name,
             id: Id::$id,
             arity: $arity,
-            access: $manner.0,
-            plan: $manner.1,
-            fast: $manner.2,
+            access: $traits.access,
+            plan: $traits.plan,
+            fast: $traits.fast,
             keys: &$keys,
             group: $group,
             summary: $summary,

@@ -92,7 +92,7 @@ fn parse(mut words: &[Bytes], bytes_max: usize) -> Result<Vec<Step>, CommandErro
             _ => return Err(CommandError::Syntax),
         };
         let width = Width::parse(width)?;
-        let offset = place(offset, width, bytes_max)?;
+        let offset = bit_offset(offset, width, bytes_max)?;
         let action = match action {
             None => Action::Get,
             Some((action, value)) => action(integer(value).ok_or(CommandError::NotInteger)?),
@@ -104,7 +104,7 @@ fn parse(mut words: &[Bytes], bytes_max: usize) -> Result<Vec<Step>, CommandErro
 }
 
 /// An offset in bits; one that begins with `#` counts integers of the same width.
-fn place(text: &Bytes, width: Width, bytes_max: usize) -> Result<usize, CommandError> {
+fn bit_offset(text: &Bytes, width: Width, bytes_max: usize) -> Result<usize, CommandError> {
     let (number, unit) = match text.strip_prefix(b"#") {
         Some(number) => (number, width.bits),
         None => (&text[..], 1),

@@ -31,7 +31,7 @@ const DAMAGED: CommandError = CommandError::Fixed("ERR the collection cannot be 
 
 /// Makes a key hold the collection that was found at another one, until the same time. Whatever it held is gone. If the other key
 /// is to be deleted, all pages stay where they are, as long as both keys are in one hash slot.
-pub(crate) async fn place(
+pub(crate) async fn copy_to(
     (from, source): (&Store<'_>, &Bytes),
     found: &Found,
     (to, key): (&Store<'_>, &Bytes),

@@ -1,6 +1,6 @@
 //! Places: GEOADD, GEOSEARCH and the like. They are members of sorted sets, and their scores are cells of a grid.
 
-use super::geohash::{Area, Place};
+use super::geohash::{Area, Point};
 use super::scores::{Members, SortedSet};
 use super::sorted_sets::{NOT_FLOAT, float, write, zadd};
 use super::store::Store;
@@ -17,9 +17,9 @@ fn number(text: &Bytes, error: &'static str) -> Result<f64, CommandError> {
 }
 
 /// A longitude and a latitude.
-fn place(longitude: &Bytes, latitude: &Bytes) -> Result<Place, CommandError> {
+fn parse_point(longitude: &Bytes, latitude: &Bytes) -> Result<Point, CommandError> {
     let (longitude, latitude) = (float(longitude).ok_or(NOT_FLOAT)?, float(latitude).ok_or(NOT_FLOAT)?);
-    Place::new(longitude, latitude).ok_or_else(|| {
+    Point::new(longitude, latitude).ok_or_else(|| {
         CommandError::Text(format!("ERR invalid longitude,latitude pair {longitude:.6},{latitude:.6}"))
     })
 }
@@ -43,15 +43,15 @@ pub(crate) fn as_zadd(arguments: Vec<Bytes>) -> Vec<Bytes> {
 fn scored(arguments: &[Bytes]) -> Result<Vec<Bytes>, CommandError> {
     let is_option = |word: &&Bytes| [&b"nx"[..], b"xx", b"ch"].contains(&word.to_ascii_lowercase().as_slice());
     let options = arguments[2..].iter().take_while(is_option).count();
-    let (options, places) = arguments[2..].split_at(options);
+    let (options, points) = arguments[2..].split_at(options);
     let has = |name: &[u8]| options.iter().any(|option| option.eq_ignore_ascii_case(name));
-    if !places.len().is_multiple_of(3) || (has(b"nx") && has(b"xx")) {
+    if !points.len().is_multiple_of(3) || (has(b"nx") && has(b"xx")) {
         return Err(CommandError::Syntax);
     }
     let mut words = vec![Bytes::from_static(b"zadd"), arguments[1].clone()];
     words.extend_from_slice(options);
-    for [longitude, latitude, member] in places.as_chunks::<3>().0 {
-        words.extend([place(longitude, latitude)?.score().to_string().into(), member.clone()]);
+    for [longitude, latitude, member] in points.as_chunks::<3>().0 {
+        words.extend([parse_point(longitude, latitude)?.score().to_string().into(), member.clone()]);
     }
     Ok(words)
 }
@@ -62,25 +62,25 @@ pub(crate) async fn geoadd(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
 }
 
 /// Where members are.
-async fn places(store: &Store<'_>, key: &Bytes, members: &[Bytes]) -> Result<Vec<Option<Place>>, CommandError> {
+async fn points(store: &Store<'_>, key: &Bytes, members: &[Bytes]) -> Result<Vec<Option<Point>>, CommandError> {
     let scores = SortedSet::open(store, key).await?.scores(members).await?;
-    Ok(scores.into_iter().map(|score| score.map(Place::of_score)).collect())
+    Ok(scores.into_iter().map(|score| score.map(Point::of_score)).collect())
 }
 
-fn coordinates(place: Place) -> Reply {
-    Reply::Array(vec![Reply::Double(place.longitude), Reply::Double(place.latitude)])
+fn coordinates(point: Point) -> Reply {
+    Reply::Array(vec![Reply::Double(point.longitude), Reply::Double(point.latitude)])
 }
 
 /// `GEOPOS key [member …]`
 pub(crate) async fn geopos(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let places = places(store, &arguments[1], &arguments[2..]).await?.into_iter();
-    Ok(Reply::Array(places.map(|place| place.map_or(Reply::NullArray, coordinates)).collect()))
+    let points = points(store, &arguments[1], &arguments[2..]).await?.into_iter();
+    Ok(Reply::Array(points.map(|point| point.map_or(Reply::NullArray, coordinates)).collect()))
 }
 
 /// `GEOHASH key [member …]`
 pub(crate) async fn geohash(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let places = places(store, &arguments[1], &arguments[2..]).await?.into_iter();
-    Ok(Reply::Array(places.map(|place| place.map_or(Reply::Null, |place| Reply::Text(place.geohash()))).collect()))
+    let points = points(store, &arguments[1], &arguments[2..]).await?.into_iter();
+    Ok(Reply::Array(points.map(|point| point.map_or(Reply::Null, |point| Reply::Text(point.geohash()))).collect()))
 }
 
 /// `GEODIST key member member [M | KM | FT | MI]`
@@ -90,7 +90,7 @@ pub(crate) async fn geodist(store: &Store<'_>, arguments: &[Bytes]) -> Result<Re
         [name] => unit(name)?,
         _ => return Err(CommandError::Syntax),
     };
-    Ok(match places(store, &arguments[1], &arguments[2..4]).await?[..] {
+    Ok(match points(store, &arguments[1], &arguments[2..4]).await?[..] {
         [Some(one), Some(other)] => distance_reply(one.distance(other) / metres),
         _ => Reply::Null,
     })
@@ -103,7 +103,7 @@ fn distance_reply(distance: f64) -> Reply {
 /// What is searched, and how it is returned.
 #[derive(Default)]
 struct Search<'a> {
-    middle: Option<Place>,
+    middle: Option<Point>,
     /// Whether the middle was told by a member. If there is no such key, it may still be unknown.
     from_member: bool,
     area: Option<Area>,
@@ -116,7 +116,7 @@ struct Search<'a> {
     any: bool,
     with_distance: bool,
     with_hash: bool,
-    with_place: bool,
+    with_coordinates: bool,
     destination: Option<&'a Bytes>,
     stores_distances: bool,
 }
@@ -146,7 +146,7 @@ impl<'a> Search<'a> {
     async fn around(&mut self, set: &mut SortedSet<'_>, member: &Bytes) -> Result<(), CommandError> {
         self.from_member = true;
         if set.len() > 0 {
-            self.middle = Some(Place::of_score(set.score(member).await?.ok_or(NOT_DECODED)?));
+            self.middle = Some(Point::of_score(set.score(member).await?.ok_or(NOT_DECODED)?));
         }
         Ok(())
     }
@@ -166,7 +166,7 @@ impl<'a> Search<'a> {
             match (option.to_ascii_lowercase().as_slice(), rest) {
                 (b"withdist", _) => self.with_distance = true,
                 (b"withhash", _) => self.with_hash = true,
-                (b"withcoord", _) => self.with_place = true,
+                (b"withcoord", _) => self.with_coordinates = true,
                 (b"any", _) => self.any = true,
                 (b"asc", _) => self.nearest_first = Some(true),
                 (b"desc", _) => self.nearest_first = Some(false),
@@ -188,7 +188,7 @@ impl<'a> Search<'a> {
                     options = rest;
                 }
                 (b"fromlonlat", [longitude, latitude, rest @ ..]) if searches && !self.from_member => {
-                    self.middle = Some(place(longitude, latitude)?);
+                    self.middle = Some(parse_point(longitude, latitude)?);
                     options = rest;
                 }
                 (b"byradius", [radius, name, rest @ ..]) if searches && !in_box => {
@@ -208,7 +208,7 @@ impl<'a> Search<'a> {
     /// Says so if options are missing, or do not go together.
     fn check(&self, id: Id, name: &Bytes) -> Result<(), CommandError> {
         let error = |text: String| Err(CommandError::Text(format!("ERR {text}")));
-        if self.destination.is_some() && (self.with_distance || self.with_hash || self.with_place) {
+        if self.destination.is_some() && (self.with_distance || self.with_hash || self.with_coordinates) {
             let form = if id == Id::Geosearchstore { "GEOSEARCHSTORE" } else { "STORE option in GEORADIUS" };
             return error(format!("{form} is not compatible with WITHDIST, WITHHASH and WITHCOORD options"));
         }
@@ -233,10 +233,10 @@ impl<'a> Search<'a> {
         let enough = self.count.filter(|_| self.any).unwrap_or(usize::MAX);
         let (mut all, mut bytes) = (Vec::new(), 0);
         let look = |member: Bytes, score: f64| {
-            let place = Place::of_score(score);
-            if let Some(distance) = area.distance(middle, place) {
+            let point = Point::of_score(score);
+            if let Some(distance) = area.distance(middle, point) {
                 bytes += member.len() + size_of::<Found>();
-                all.push(Found { member, score, place, distance });
+                all.push(Found { member, score, point, distance });
             }
             if bytes > bytes_max { Err(CommandError::ReplyTooLarge { bytes_max }) } else { Ok(all.len() < enough) }
         };
@@ -252,13 +252,13 @@ impl<'a> Search<'a> {
     }
 
     fn reply(&self, found: Found) -> Reply {
-        let Found { member, score, place, distance } = found;
+        let Found { member, score, point, distance } = found;
         let member = Reply::Bulk(member);
         #[allow(clippy::cast_possible_truncation, reason = "scores of places have 52 bits")]
         let details = [
             self.with_distance.then(|| distance_reply(distance / self.metres)),
             self.with_hash.then_some(Reply::Integer(score as i64)),
-            self.with_place.then(|| coordinates(place)),
+            self.with_coordinates.then(|| coordinates(point)),
         ];
         if details.iter().all(Option::is_none) {
             return member;
@@ -271,7 +271,7 @@ impl<'a> Search<'a> {
 struct Found {
     member: Bytes,
     score: f64,
-    place: Place,
+    point: Point,
     /// In metres.
     distance: f64,
 }
@@ -292,7 +292,7 @@ pub(crate) async fn search(store: &Store<'_>, id: Id, arguments: &[Bytes]) -> Re
         Id::Geosearch => {}
         Id::Geosearchstore => search.destination = Some(&arguments[1]),
         Id::Georadius | Id::GeoradiusRo => {
-            search.middle = Some(place(&arguments[2], &arguments[3])?);
+            search.middle = Some(parse_point(&arguments[2], &arguments[3])?);
             search.circle(&arguments[4], &arguments[5])?;
         }
         _ => {

@@ -19,9 +19,9 @@ const DIVISIONS_MAX: u32 = 3;
 /// More than what is lost by rounding, in degrees: a tenth of a millimetre.
 const DEGREES_ROUNDED: f64 = 1e-9;
 
-/// A place, in degrees.
+/// A point on the earth, in degrees.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) struct Place {
+pub(super) struct Point {
     pub(super) longitude: f64,
     pub(super) latitude: f64,
 }
@@ -41,7 +41,7 @@ struct Cell {
     steps: u32,
 }
 
-impl Place {
+impl Point {
     /// `None`: it is outside of the map.
     pub(super) fn new(longitude: f64, latitude: f64) -> Option<Self> {
         let is_inside = longitude.abs() <= LONGITUDE_MAX && latitude.abs() <= LATITUDE_MAX;
@@ -70,14 +70,14 @@ impl Place {
     fn cell(self, steps: u32, latitude_max: f64) -> Cell {
         let cells = f64::from(1_u32 << steps);
         // The last cell has its far end, too.
-        let place = |at: f64, max: f64| ((at + max) / (max + max) * cells).min(cells - 1.0);
+        let cell = |at: f64, max: f64| ((at + max) / (max + max) * cells).min(cells - 1.0);
         #[allow(
             clippy::cast_possible_truncation,
             clippy::cast_sign_loss,
             reason = "no more than the cells there are"
         )]
         let [column, row] =
-            [place(self.longitude, LONGITUDE_MAX), place(self.latitude, latitude_max)].map(|place| place as u32);
+            [cell(self.longitude, LONGITUDE_MAX), cell(self.latitude, latitude_max)].map(|cell| cell as u32);
         Cell { column, row, steps }
     }
 
@@ -188,20 +188,20 @@ fn gathered(bits: u64) -> u32 {
 
 impl Area {
     /// The distance to a place, if that is within the area around another.
-    pub(super) fn distance(self, middle: Place, place: Place) -> Option<f64> {
+    pub(super) fn distance(self, middle: Point, point: Point) -> Option<f64> {
         match self {
-            Self::Circle { radius } => Some(middle.distance(place)).filter(|&distance| distance <= radius),
+            Self::Circle { radius } => Some(middle.distance(point)).filter(|&distance| distance <= radius),
             Self::Box { width, height } => {
-                let across = Place { latitude: place.latitude, ..middle };
+                let across = Point { latitude: point.latitude, ..middle };
                 let is_within =
-                    middle.distance_north(place) <= height / 2.0 && place.distance(across) <= width / 2.0;
-                is_within.then(|| middle.distance(place))
+                    middle.distance_north(point) <= height / 2.0 && point.distance(across) <= width / 2.0;
+                is_within.then(|| middle.distance(point))
             }
         }
     }
 
     /// Ranges of scores that together have all places of the area, and few others. Those around its middle come first.
-    pub(super) fn scores(self, middle: Place) -> Vec<(u64, u64)> {
+    pub(super) fn scores(self, middle: Point) -> Vec<(u64, u64)> {
         let (up, across, reach) = match self {
             Self::Circle { radius } => (radius, radius, radius),
             Self::Box { width, height } => (height / 2.0, width / 2.0, f64::hypot(width / 2.0, height / 2.0)),
@@ -261,21 +261,21 @@ mod tests {
 
     #[test]
     fn numbers_are_those_of_redis() {
-        let palermo = Place::new(13.361389, 38.115556).unwrap();
+        let palermo = Point::new(13.361389, 38.115556).unwrap();
         assert_eq!(palermo.score(), 3479099956230698);
-        let found = Place::of_score(3479099956230698.0);
+        let found = Point::of_score(3479099956230698.0);
         assert_eq!((found.longitude, found.latitude), (13.361389338970184, 38.1155563954963));
         assert_eq!(found.geohash(), "sqc8b49rny0");
-        let catania = Place::of_score(3479447370796909.0);
+        let catania = Point::of_score(3479447370796909.0);
         assert_eq!(format!("{:.4}", found.distance(catania)), "166274.1516");
-        assert_eq!(Place::new(0.0, 85.1), None);
+        assert_eq!(Point::new(0.0, 85.1), None);
     }
 
-    fn places() -> impl Strategy<Value = Place> {
+    fn points() -> impl Strategy<Value = Point> {
         // Near the edges of the map and of cells, too.
         let longitude = prop_oneof![-180.0..=180.0_f64, 179.0..=180.0_f64, -180.0..=-179.0_f64, -0.1..=0.1_f64];
         let latitude = prop_oneof![-85.0..=85.0_f64, 80.0..=85.05_f64, -85.05..=-80.0_f64, -0.1..=0.1_f64];
-        (longitude, latitude).prop_map(|(longitude, latitude)| Place { longitude, latitude })
+        (longitude, latitude).prop_map(|(longitude, latitude)| Point { longitude, latitude })
     }
 
     proptest! {
@@ -284,7 +284,7 @@ mod tests {
         /// What is within an area is within its ranges, of which there are few.
         #[test]
         fn no_place_of_an_area_is_missed(
-            middle in places(),
+            middle in points(),
             metres in prop_oneof![0.0..100.0_f64, 100.0..100_000.0_f64, 100_000.0..25_000_000.0_f64],
             flat in 0.01..1.0_f64,
             is_box in any::<bool>(),
@@ -301,10 +301,10 @@ mod tests {
             let longitude = middle.longitude + direction.0 * across;
             let longitude = (longitude + 540.0).rem_euclid(360.0) - 180.0;
             let latitude = (middle.latitude + direction.1 * degrees).clamp(-85.05, 85.05);
-            let place = Place::of_score(Place { longitude, latitude }.score() as f64);
-            if area.distance(middle, place).is_some() {
-                let score = place.score();
-                prop_assert!(ranges.iter().any(|(from, to)| (*from..*to).contains(&score)), "{place:?} {ranges:?}");
+            let point = Point::of_score(Point { longitude, latitude }.score() as f64);
+            if area.distance(middle, point).is_some() {
+                let score = point.score();
+                prop_assert!(ranges.iter().any(|(from, to)| (*from..*to).contains(&score)), "{point:?} {ranges:?}");
             }
         }
     }

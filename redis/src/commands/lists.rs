@@ -51,7 +51,7 @@ pub(crate) async fn write(store: &Store<'_>, key: &Bytes, elements: &[Bytes]) ->
 }
 
 /// Place of an index, which counts from the end if it is negative.
-fn place(index: i64, length: u64) -> Option<u64> {
+fn position_of(index: i64, length: u64) -> Option<u64> {
     let place = if index < 0 { length.checked_sub(index.unsigned_abs()) } else { Some(index.unsigned_abs()) };
     place.filter(|&place| place < length)
 }
@@ -141,7 +141,7 @@ pub(crate) async fn lrange(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
 pub(crate) async fn lindex(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let index = integer(&arguments[2]).ok_or(CommandError::NotInteger)?;
     let mut list = open(store, &arguments[1]).await?;
-    let Some(place) = place(index, list.len()) else { return Ok(Reply::Null) };
+    let Some(place) = position_of(index, list.len()) else { return Ok(Reply::Null) };
     let entry = list.with(0, |list| list.get(place)).await?;
     Ok(entry.map_or(Reply::Null, |entry| Reply::Bulk(entry.value)))
 }
@@ -153,7 +153,7 @@ pub(crate) async fn lset(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply
         return Err(CommandError::Fixed("ERR no such key"));
     }
     let index = integer(&arguments[2]).ok_or(CommandError::NotInteger)?;
-    let place = place(index, list.len()).ok_or(CommandError::Fixed("ERR index out of range"))?;
+    let place = position_of(index, list.len()).ok_or(CommandError::Fixed("ERR index out of range"))?;
     let entry = entry(&arguments[3]);
     list.with(0, |list| list.replace(place, &entry)).await?;
     list.save().await?;

@@ -19,7 +19,7 @@ pub(crate) async fn rename(from: (&Store<'_>, &Bytes), to: (&Store<'_>, &Bytes))
         return Err(NO_SUCH_KEY);
     }
     if from.0.stored(from.1) != to.0.stored(to.1) {
-        place(from, &found, to, true).await?;
+        copy_value_to(from, &found, to, true).await?;
         from.0.delete(from.1.clone()).await?;
     }
     Ok(Reply::OK)
@@ -56,7 +56,7 @@ pub(crate) async fn copy(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply
     if found.visible().is_none() || (!replace && there.read(destination).await?.visible().is_some()) {
         return Ok(Reply::Integer(0));
     }
-    place((store, source), &found, (&there, destination), false).await?;
+    copy_value_to((store, source), &found, (&there, destination), false).await?;
     Ok(Reply::Integer(1))
 }
 
@@ -93,7 +93,7 @@ pub(crate) fn copy_options(
 }
 
 /// Makes a key hold what was found at another, until the same time. Whatever it held is gone.
-async fn place(
+async fn copy_value_to(
     from: (&Store<'_>, &Bytes),
     found: &Found,
     to: (&Store<'_>, &Bytes),
@@ -104,7 +104,7 @@ async fn place(
             to.0.overwrite(to.1.clone(), visible.string(), visible.expires_at_ms).await?;
             Ok(())
         }
-        _ => collection::place(from, found, to, is_moved).await,
+        _ => collection::copy_to(from, found, to, is_moved).await,
     }
 }
 

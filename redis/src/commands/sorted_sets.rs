@@ -194,7 +194,7 @@ pub(crate) async fn zcount(store: &Store<'_>, arguments: &[Bytes], by_name: bool
 /// By what a range is given.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum By {
-    Place,
+    Rank,
     Score,
     Name,
 }
@@ -211,7 +211,7 @@ impl Asked {
     /// Options behind the ends of the range. Those of ZRANGE may say by what it is given, too.
     pub(crate) fn parse(by: Option<By>, reverse: bool, mut options: &[Bytes]) -> Result<Self, CommandError> {
         let free = by.is_none();
-        let mut asked = Self { by: by.unwrap_or(By::Place), reverse, with_scores: false, limit: None };
+        let mut asked = Self { by: by.unwrap_or(By::Rank), reverse, with_scores: false, limit: None };
         while let [option, rest @ ..] = options {
             options = match (option.to_ascii_lowercase().as_slice(), rest) {
                 (b"withscores", rest) => {
@@ -238,7 +238,7 @@ impl Asked {
                 _ => return Err(CommandError::Syntax),
             };
         }
-        if asked.limit.is_some_and(|(_, count)| count != -1) && asked.by == By::Place {
+        if asked.limit.is_some_and(|(_, count)| count != -1) && asked.by == By::Rank {
             return Err(CommandError::Fixed(
                 "ERR syntax error, LIMIT is only supported in combination with either BYSCORE or BYLEX",
             ));
@@ -259,7 +259,7 @@ impl Asked {
         end: &Bytes,
     ) -> Result<Range<u64>, CommandError> {
         let length = set.len();
-        if self.by == By::Place {
+        if self.by == By::Rank {
             let start = integer(start).ok_or(CommandError::NotInteger)?;
             let end = integer(end).ok_or(CommandError::NotInteger)?;
             let places = lists::range(start, end, length);

@@ -149,7 +149,7 @@ impl Session {
         let number = self.sent;
         self.sent += 1;
         let request = self.kept.end(number);
-        let (spec, effect) = understood(&self.head);
+        let (spec, effect) = classify(&self.head);
         self.head.clear();
         if spec.is_some_and(|spec| !is_harmless(spec)) {
             self.harmless_from = self.sent;
@@ -310,7 +310,7 @@ impl Session {
 }
 
 /// The command of a request, and what it does to its connection, by its beginning.
-fn understood(head: &[u8]) -> (Option<&'static Spec>, Effect) {
+fn classify(head: &[u8]) -> (Option<&'static Spec>, Effect) {
     // After the number of words and the length of the first: `*2`, `$3`, `GET`, `$1`, …
     let mut words = head.split(|byte| *byte == b'\n').skip(2).step_by(2).map(<[u8]>::trim_ascii_end);
     let Some(name) = words.next() else { return (None, Effect::Binds) };

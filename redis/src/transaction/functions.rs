@@ -43,7 +43,7 @@ pub(crate) struct Functions {
     node: u64,
     /// How many requests have asked for them.
     asked: AtomicU64,
-    known: Mutex<Known>,
+    known: Mutex<LastRead>,
 }
 
 impl Default for Functions {
@@ -53,7 +53,7 @@ impl Default for Functions {
 }
 
 #[derive(Debug, Default)]
-struct Known {
+struct LastRead {
     /// It answers the first requests, so many: they had asked before it was read.
     answers: u64,
     libraries: Arc<Libraries>,

@@ -88,7 +88,7 @@ impl Programs for Runner {
         }
         let store = SnapshotStore::new(self.limits.clone(), snapshot, &program);
         let protocol = if program.protocol == 3 { Protocol::Resp3 } else { Protocol::Resp2 };
-        if let Err(error) = program.placed.iter().try_for_each(|placed| place(&store, placed)) {
+        if let Err(error) = program.placed.iter().try_for_each(|placed| store_placed(&store, placed)) {
             return failed(error.to_string());
         }
         if let Some(transfer) = &program.transfer {
@@ -140,7 +140,7 @@ fn ended(effects: ProgramEffects, replies: Vec<Bytes>, transfer: Option<&Transfe
 }
 
 /// Makes a key hold what can be seen of an object.
-fn place(store: &SnapshotStore, placed: &Placed) -> Result<(), CommandError> {
+fn store_placed(store: &SnapshotStore, placed: &Placed) -> Result<(), CommandError> {
     let object =
         placed.object().map_err(|error| CommandError::Text(format!("ERR an object cannot be read: {error}")))?;
     let (database, key) = Database::of_stored(&placed.key);
@@ -151,7 +151,7 @@ fn place(store: &SnapshotStore, placed: &Placed) -> Result<(), CommandError> {
 /// A user from a line; `None`: one with all rights. A line that cannot be read is a user without rights.
 fn user_of(line: &str) -> Option<Arc<User>> {
     let known = || acl_file::parse(line).ok()?.into_values().next();
-    (!line.is_empty()).then(|| known().unwrap_or_else(|| Arc::new(User::nobody(String::new()))))
+    (!line.is_empty()).then(|| known().unwrap_or_else(|| Arc::new(User::without_rights(String::new()))))
 }
 
 /// An end that writes nothing.

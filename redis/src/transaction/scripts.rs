@@ -32,11 +32,11 @@ const FRESH: Duration = Duration::from_secs(10);
 #[derive(Debug, Default)]
 pub(crate) struct Scripts {
     functions: Functions,
-    known: Mutex<Known>,
+    known: Mutex<ScriptCache>,
 }
 
 #[derive(Debug, Default)]
-struct Known {
+struct ScriptCache {
     scripts: HashMap<String, Script>,
     bytes: usize,
 }
@@ -60,7 +60,7 @@ impl Scripts {
             return;
         }
         if known.bytes + text.len() > BYTES_MAX {
-            *known = Known::default();
+            *known = ScriptCache::default();
         }
         // A slice of what a client has sent would keep all of it.
         let script = Script { text: Bytes::copy_from_slice(text), stored: is_stored.then(Instant::now) };
@@ -174,7 +174,7 @@ pub(crate) async fn answer(
             for key in keys {
                 store.delete(key).await?;
             }
-            *scripts.known.lock() = Known::default();
+            *scripts.known.lock() = ScriptCache::default();
             Ok(Reply::OK)
         }
         (b"kill", []) => Err(CommandError::Fixed("NOTBUSY No scripts in execution right now.")),

@@ -90,7 +90,7 @@ pub(crate) fn parse(text: &str) -> Result<Users, AclError> {
             Some(_) => return Err(AclError::Line(line)),
         }
         let name = words.next().ok_or(AclError::Line(line))?.to_owned();
-        let mut user = User::nobody(name.clone());
+        let mut user = User::without_rights(name.clone());
         for (place, rule) in (1..).zip(words) {
             user.apply(rule).ok_or_else(|| AclError::Rule { line, place, rule: without_password(rule) })?;
         }

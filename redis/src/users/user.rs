@@ -79,8 +79,8 @@ impl KeyPattern {
 }
 
 impl User {
-    /// Who may do nothing.
-    pub(crate) fn nobody(name: String) -> Self {
+    /// A user who may do nothing.
+    pub(crate) fn without_rights(name: String) -> Self {
         let nothing = |spec: &Spec| Permission {
             command: false,
             subcommands: subcommands::all(spec.name).map(|_| false).collect(),
@@ -98,7 +98,7 @@ impl User {
 
     /// Who may do everything, without a password.
     pub(crate) fn unbounded() -> Self {
-        let mut user = Self::nobody(String::from("default"));
+        let mut user = Self::without_rights(String::from("default"));
         (user.enabled, user.any_password) = (true, true);
         (user.keys, user.channels) = (vec![KeyPattern::any()], vec![ANY]);
         user.allow_all(true);
@@ -146,7 +146,7 @@ impl User {
             "allchannels" => self.channels = vec![ANY],
             "resetchannels" => self.channels.clear(),
             "sanitize-payload" | "skip-sanitize-payload" | "clearselectors" => {}
-            "reset" => *self = Self::nobody(self.name.clone()),
+            "reset" => *self = Self::without_rights(self.name.clone()),
             _ => return self.apply_with_argument(rule),
         }
         Some(())

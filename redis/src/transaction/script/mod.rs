@@ -347,7 +347,7 @@ fn native(lua: &Lua) -> mlua::Result<Table> {
         Ok(lua.app_data_ref::<Running>().map_or(0.0, |running| running.since.elapsed().as_secs_f64()))
     };
     native.set("clock", lua.create_function(clock)?)?;
-    native.set("place", lua.create_function(|lua, ()| Ok(place(lua)))?)?;
+    native.set("place", lua.create_function(|lua, ()| Ok(current_line(lua)))?)?;
     Ok(native)
 }
 
@@ -369,7 +369,7 @@ fn lines(text: &[u8]) -> usize {
 }
 
 /// The innermost line of the script that is being carried out.
-fn place(lua: &Lua) -> Option<usize> {
+fn current_line(lua: &Lua) -> Option<usize> {
     (0..LEVELS_MAX).find_map(|level| {
         let line = |frame: &mlua::debug::Debug<'_>| {
             let of_script = frame.source().source.is_some_and(|source| source == SOURCE);

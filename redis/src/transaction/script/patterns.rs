@@ -62,7 +62,7 @@ type Asked = (LuaString, LuaString, Option<i64>, bool);
 
 fn find(lua: &Lua, (subject, pattern, from, plain): Asked) -> mlua::Result<MultiValue> {
     let (subject, pattern) = (subject.as_bytes(), pattern.as_bytes());
-    let from = place(from, subject.len());
+    let from = start_offset(from, subject.len());
     let plain = plain || !pattern.iter().any(|byte| b"^$*+?.([%-".contains(byte));
     let mut matcher = Matcher::new(lua, &subject, &pattern);
     let found = if plain { matcher.find_text(&pattern, from) } else { matcher.find_from(from) };
@@ -76,7 +76,7 @@ fn find(lua: &Lua, (subject, pattern, from, plain): Asked) -> mlua::Result<Multi
 fn first_match(lua: &Lua, (subject, pattern, from, _): Asked) -> mlua::Result<MultiValue> {
     let (subject, pattern) = (subject.as_bytes(), pattern.as_bytes());
     let mut matcher = Matcher::new(lua, &subject, &pattern);
-    let found = matcher.find_from(place(from, subject.len()));
+    let found = matcher.find_from(start_offset(from, subject.len()));
     answered(lua, found, |(start, end)| matcher.values(start, end))
 }
 
@@ -137,7 +137,7 @@ fn answered<T>(
 }
 
 /// Where to begin, by an argument that counts from 1, or from the end.
-fn place(from: Option<i64>, length: usize) -> usize {
+fn start_offset(from: Option<i64>, length: usize) -> usize {
     let from = from.unwrap_or(1);
     let from = if from < 0 { from + length as i64 + 1 } else { from };
     usize::try_from(from - 1).unwrap_or(0).min(length)

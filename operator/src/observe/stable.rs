@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// See the module.
 #[derive(Clone, Debug, Default)]
-pub struct Surroundings {
+pub struct StableObjects {
     /// Kinds and metadata of the objects, which say from what they were built and who has set what.
     objects: Vec<(&'static str, ObjectMeta)>,
     /// The label that tells a host's zone; `None`: zones do not matter.
@@ -27,7 +27,7 @@ pub struct Surroundings {
     zones: BTreeMap<String, Option<String>>,
 }
 
-impl Surroundings {
+impl StableObjects {
     /// Reads them, but for what was read `earlier`.
     pub(super) async fn read(
         client: &Client,
