@@ -67,7 +67,7 @@ impl fmt::Display for Hlc {
 ///
 /// A node that was sent a write and has not answered may carry it out at any time, such as when it goes on after a pause. By then later
 /// writes may have been answered, which must not be undone. So a request that may be repeated names the latest timestamp that its
-/// write may get, and the next request a later span. Nobody has to wait, and no clock has to be right: a node that would give a
+/// write may get, and the next request a later span. No node has to wait, and no clock has to be right: a node that would give a
 /// timestamp outside of the span writes nothing and tells it, and the next span lies there.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Span {

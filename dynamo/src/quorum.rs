@@ -2,7 +2,7 @@
 //!
 //! A write of a partition that moves goes to two lists, and is acknowledged when enough members of *each* have it. A
 //! fallback's durable hint may stand in for a member (Dynamo's sloppy quorum, §4.6), but only where too few members can be
-//! reached: whoever reads from members does not see it. What is counted per list is distinct physical copies: a member
+//! reached: a read from members does not see it. What is counted per list is distinct physical copies: a member
 //! counts once however often it answers, and a fallback stands in for one member at most, never for another if it is a
 //! member of the list itself.
 

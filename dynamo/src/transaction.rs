@@ -4,14 +4,14 @@
 //! Each slot is one register of `CASPaxos` (Rystsov, "`CASPaxos`: Replicated State Machines without logs", 2018), which holds
 //! nothing but the last [batch](Proposal::items): whole objects, to be merged into the data once the batch is decided.
 //!
-//! 1. *Prepare.* Any holder can lead. It takes a [`BallotNumber`] that nobody has used, and has a quorum of holders promise to accept
+//! 1. *Prepare.* Any holder can lead. It takes a [`BallotNumber`] that was never used, and has a quorum of holders promise to accept
 //!    nothing of a lower one. The latest batch that any of them has accepted is proposed once more, unless all of them have accepted it
 //!    in the same place.
 //! 2. *Accept.* For each transaction it reads the keys from a quorum, runs the program in memory, and proposes what that wrote. A
 //!    program that wrote nothing is done: the read has shown that no higher ballot was promised. The leader keeps its ballot for the
 //!    next transactions.
 //! 3. *Decided.* Holders keep the batch beside the data until they hear that it is decided, with the next proposal at the latest.
-//!    Whoever reads one of its keys meanwhile is [held back](Record::undecided_item).
+//!    A read of one of its keys meanwhile is [held back](Record::undecided_item).
 //!
 //! Reading takes a round trip, which is left out [where it can be](Lists::allows_own_copies): the leader runs the program over its
 //! own copies, and holders accept the batch only if theirs are the same. It accepts the batch itself only after another one has: else one

@@ -41,7 +41,7 @@ impl Control for Coordinator {
     async fn status(&self, _: Request<StatusRequest>) -> Result<Response<NodeStatus>, Status> {
         let unreachable = self.parts.peers.unreachable().await;
         let status = status(self, &unreachable);
-        // Whoever hears of this epoch may give up lists before it. By then no node reads by them with a lease of this one.
+        // The operator, once it hears of this epoch, may give up lists before it. By then no node reads by them with a lease of this one.
         if !fault_injection::is("epoch-told-at-once") {
             self.parts.ring.lasts(READ_LEASE_TERM).await;
         }

@@ -33,7 +33,7 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::{Request, Status};
 use uuid::Uuid;
 
-/// How long a node that has left the ring serves those who are connected to it, once it is told to end.
+/// How long a node that has left the ring serves the clients that are connected to it, once it is told to end.
 const LEAVING_DRAIN_MAX: Duration = Duration::from_secs(12);
 /// How long connections have to finish what they are at when the node stops.
 const DRAIN_MAX: Duration = Duration::from_secs(20);
@@ -83,7 +83,7 @@ pub struct Resources {
     /// Wall clock.
     pub wall: WallClock,
     /// Credentials among the other members, the operator and clients; `None`: nothing is encrypted, rings are not signed,
-    /// and whoever reaches the peer port may do everything.
+    /// and any program that reaches the peer port may do everything.
     pub tls: Option<Arc<Tls>>,
 }
 
@@ -240,7 +240,7 @@ fn start_background(coordinator: &Coordinator, stop: &CancellationToken) -> Join
     tasks
 }
 
-/// Refuses what nodes ask of each other to those who are none.
+/// Refuses requests between nodes if the caller is no node.
 fn only_nodes(request: Request<()>) -> Result<Request<()>, Status> {
     check_role(&request, Role::Node)?;
     Ok(request)
@@ -321,7 +321,7 @@ async fn serve(
 }
 
 /// Tells the servers for clients to end when the node is told to. One that is in no list any more first serves on for
-/// those who are connected: their maps of the ring still name it, and are recreated every ten seconds or so.
+/// its clients: their maps of the ring still name it, and are recreated every ten seconds or so.
 async fn drain_clients(
     parts: Arc<NodeParts>,
     front: Arc<FrontMetrics>,
@@ -357,7 +357,7 @@ async fn hand_over(parts: &NodeParts, service: &PeerService) {
     let _ = tokio::time::timeout(HAND_OVER_MAX, parts.replica.grace_period().passed()).await;
 }
 
-/// Returns when a server ends by itself. One that ends because it was told to, and may have had nobody to see out, is
+/// Returns when a server ends by itself. One that ends because it was told to, and may have had no connection to wait for, is
 /// waited for elsewhere: it must not cut short those whose clients are still being answered.
 async fn ended_early<T: std::fmt::Debug>(server: &mut JoinHandle<T>, shutdown: &CancellationToken) -> String {
     let ended = server.await;

@@ -35,7 +35,7 @@ const RING_WAIT_MAX: Duration = Duration::from_secs(2);
 /// once the process has ended. An empty record; see [`RingState::retire`].
 const RETIRED_KEY: &[u8] = b"retired";
 
-/// Whether what an engine holds was given up by the node that had it: it is to be emptied, and whoever starts on it is
+/// Whether what an engine holds was given up by the node that had it: it is to be emptied, and a node that starts on it is
 /// another incarnation.
 ///
 /// # Errors
@@ -307,7 +307,7 @@ impl RingState {
             self.retired.store(false, Ordering::Release);
         }
         {
-            // Locked meanwhile: nobody finds this ring with the time of the one before.
+            // Locked meanwhile: no task finds this ring with the time of the one before.
             let mut installed_at = self.installed_at.lock();
             self.installed.store(Some(Arc::new(installed)));
             *installed_at = Some(Instant::now());
@@ -319,7 +319,7 @@ impl RingState {
     }
 
     /// Gives up what this node holds, if it still serves by the ring of `epoch`, is on its way out and in no list.
-    /// [Then](Self::is_retired) it is durable: whoever starts on the data directory is another incarnation, with nothing
+    /// [Then](Self::is_retired) it is durable: a node that starts on the data directory is another incarnation, with nothing
     /// in it, unless this one is wanted again before its process ends.
     ///
     /// # Errors

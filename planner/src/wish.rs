@@ -110,7 +110,7 @@ pub(super) fn of(desired: &Desired, members: Vec<Wanted>, level: u32) -> Desired
     DesiredRing { partitions, level, quorums, members, copy_bytes_per_second, gone: BTreeSet::new() }
 }
 
-/// The highest level that both a node and this program can read. Nodes of the first version do not say.
+/// The highest level that both a node and this program can read. Nodes of level 1 do not say.
 pub(super) fn readable(answer: &Answer) -> u32 {
     answer.status.level.clamp(LEVEL_FIRST, LEVEL_NEWEST)
 }

@@ -57,7 +57,7 @@ pub trait KeyValue: Send + Sync + 'static {
     ) -> Result<Bytes, RequestError>;
 
     /// Has a client wait in line for something to [take](crate::available_items) from one of some keys. What is returned ends when it is called; `None`:
-    /// nobody keeps a line, and the client has to look again and again.
+    /// no node keeps a line, and the client has to look again and again.
     fn join_wait_queues(&self, _awaited: &[Awaited], _place: PlaceInLine) -> Option<BoxFuture<'static, ()>> {
         None
     }
@@ -65,7 +65,7 @@ pub trait KeyValue: Send + Sync + 'static {
     /// The client does not wait any more.
     fn leave_wait_queues(&self, _awaited: &[Awaited], _place: PlaceInLine) {}
 
-    /// Sends a message to those who listen, at all nodes that can be reached. Returns how often it was delivered.
+    /// Sends a message to its subscribers, at all nodes that can be reached. Returns how often it was delivered.
     async fn publish(&self, message: Message) -> u64;
 
     /// Tells the clients of all nodes that [want to hear](crate::broker::events::Listening) of it what was done to keys, once at most. It
@@ -76,7 +76,7 @@ pub trait KeyValue: Send + Sync + 'static {
     /// Returns once they do.
     async fn announce_listeners(&self) {}
 
-    /// Names that someone listens to at any node that can be reached, with how many do. If the client that asks, by its address, is one
+    /// Names with subscribers at any node that can be reached, with how many each has. If the client that asks, by its address, is one
     /// that asks all nodes and adds up: at this node.
     async fn subscribers(
         &self,
@@ -85,10 +85,10 @@ pub trait KeyValue: Send + Sync + 'static {
         client: Option<IpAddr>,
     ) -> BTreeMap<Bytes, u64>;
 
-    /// Those who listen at this node.
+    /// Subscriptions of the clients of this node.
     fn broker(&self) -> Arc<Broker>;
 
-    /// Whether [those who keep copies](Broker::has_keepers) hear of all keys that change, whichever node has changed them.
+    /// Whether [tracking clients](Broker::has_keepers) hear of all keys that change, whichever node has changed them.
     fn tells_of_changes(&self) -> bool {
         false
     }
@@ -99,7 +99,7 @@ pub trait KeyValue: Send + Sync + 'static {
     async fn scan(&self, partition: u32, after: Option<Bytes>, items_max: usize)
     -> Result<ScanPage, RequestError>;
 
-    /// The hash slots in which there may be keys, so that a walk passes over the others. `None`: nobody can tell.
+    /// The hash slots in which there may be keys, so that a walk passes over the others. `None`: that is unknown.
     async fn occupied_slots(&self) -> Option<Vec<bool>> {
         None
     }
@@ -180,7 +180,7 @@ pub struct Consistency {
     pub write: Option<u8>,
     /// Do not let fallbacks stand in for unreachable replicas. `false`: as the cluster says.
     pub strict: bool,
-    /// Of a transaction for a client that was [called](KeyValue::join_wait_queues): others who were, and stand before it, take first.
+    /// Of a transaction for a client that was [called](KeyValue::join_wait_queues): called clients before it in the line take first.
     pub place: Option<PlaceInLine>,
 }
 
@@ -343,7 +343,7 @@ impl Objects for HashMap<Bytes, Object> {
     }
 }
 
-/// Keys as a transaction found them, and who writes them.
+/// Keys as a transaction found them, and the actor that writes them.
 #[derive(Clone)]
 pub struct Snapshot {
     /// What its keys hold.

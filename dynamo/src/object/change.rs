@@ -1,6 +1,6 @@
 //! Changes that depend on what is there, each carried out by a transaction on the one key.
 //!
-//! Adding to a counter, putting into a set and the like also commute: nodes of the first versions carry them out at any replica,
+//! Adding to a counter, putting into a set and the like also commute: nodes of level 1 carry them out at any replica,
 //! and what they change at the same time as a transaction is not lost when both merge. So a transaction changes an object in
 //! the same way, and does not write it anew.
 
@@ -337,7 +337,7 @@ impl Object {
             };
             !own || cells_expired.is_some()
         });
-        // Whoever finds the same thing expired takes the same moment, so what they add at the same time stays.
+        // Each replica that finds the same thing expired takes the same moment, so what they add at the same time stays.
         for (timestamp, at_ms) in [string_expired, cells_expired].into_iter().flatten() {
             object.wipe(timestamp.max(Hlc::from_wall(at_ms)));
         }
@@ -355,7 +355,7 @@ impl Object {
             let (object, _) = self.edited(after.to_string().into_bytes(), by)?;
             return Ok((object, Outcome::Number(after)));
         }
-        // Nodes of the first release add to it at the same time, and what they add has to stay.
+        // Nodes of level 1 add to it at the same time, and what they add has to stay.
         let mut object = self.prepared(Kind::String, by.now_ms);
         let wiped = object.wiped;
         object.tallies.add(by.actor, by.timestamp, step, wiped);

@@ -40,7 +40,7 @@ pub use visible::{
 use crate::hlc::Hlc;
 use bytes::Bytes;
 
-/// Who issues dots for one key: a node's incarnation and the birth of its actor for that key.
+/// The issuer of dots for one key: a node's incarnation and the birth of its actor for that key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Actor {
     /// The low 64 bits of the incarnation's UUID.
@@ -76,7 +76,7 @@ impl Actor {
 /// One write event: the `counter`th of its actor, counted from one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Dot {
-    /// Who issued it.
+    /// The actor that issued it.
     pub actor: Actor,
     /// Its number.
     pub counter: u64,

@@ -15,7 +15,7 @@ pub struct Object {
     /// Ascending by actor.
     pub(super) entries: Vec<Entry>,
     /// Timestamp of the newest write that replaced everything before it. What was added or put into a cell earlier
-    /// than that is gone, whoever has seen it. Never earlier than a sibling.
+    /// than that is gone, whether or not a context covers it. Never earlier than a sibling.
     pub(super) wiped: Hlc,
     /// What has been added to the string, if it is a counter.
     pub(super) tallies: Tallies,

@@ -2,7 +2,7 @@
 //!
 //! Collections are stored as a string that begins with a mark, so each is written, merged and expires as a string does: of two
 //! written at the same time the later one stays. Only transactions write them, one after the other. A string that a client
-//! gives the same beginning has the mark before it, too, and is told apart. The first release kept lists, sorted sets and
+//! gives the same beginning has the mark before it, too, and is told apart. Data level 1 keeps lists, sorted sets and
 //! streams whole, in an encoding of their own, and sets and hashes in [cells](super::cells).
 
 use super::cells::{Cell, CellKind};
@@ -254,7 +254,7 @@ pub fn packed(kind: Kind, data: &[u8]) -> Bytes {
     marked(code(kind), data)
 }
 
-/// The value that a client sees as this kind, as a tree of pages. Nodes of the first release take it for a string.
+/// The value that a client sees as this kind, as a tree of pages. Nodes of level 1 take it for a string.
 #[must_use]
 pub fn packed_tree(kind: Kind, data: &[u8]) -> Bytes {
     marked(tree_code(kind), data)

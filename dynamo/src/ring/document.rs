@@ -66,7 +66,7 @@ pub enum DocumentError {
 struct Text {
     cluster: Uuid,
     epoch: u64,
-    // Nodes of the first version refuse fields that they do not know, so the first level is not named.
+    // Nodes of level 1 refuse fields that they do not know, so the first level is not named.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     level: Option<u32>,
     n: u8,

@@ -8,7 +8,7 @@ use crate::ring::{Placement, Ring};
 use bytes::Bytes;
 use std::cmp::Ordering;
 
-/// Who is asked, and how many of them must answer.
+/// The holders that are asked, and how many of them must answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Lists {
     /// Epoch since which they are what they are.
@@ -55,7 +55,7 @@ impl Lists {
         Self { placement_epoch: placement.epoch, reading, accepting: accepting.collect() }
     }
 
-    /// Whether a batch may be computed from what the leader has, and be accepted by those who have the same: any two holders that
+    /// Whether a batch may be computed from what the leader has, and be accepted by holders that have the same: any two holders that
     /// do are more than half, and have what any two others were told. Of five holders, three can agree on what none should have.
     #[must_use]
     pub fn allows_own_copies(&self) -> bool {
@@ -114,7 +114,7 @@ pub struct Proposer {
     lists: Lists,
     ballot: BallotNumber,
     number: u64,
-    /// The batch decided last, its keys, and who has accepted it.
+    /// The batch decided last, its keys, and the holders that have accepted it.
     last: Option<(BatchId, Vec<Bytes>, Vec<MemberIndex>)>,
     question: u64,
     phase: Phase,
@@ -175,7 +175,7 @@ impl Proposer {
         self.question
     }
 
-    /// Who must agree. When they are others, its ballot has ended.
+    /// The holders that must agree. When they are others, its ballot has ended.
     #[must_use]
     pub fn lists(&self) -> &Lists {
         &self.lists
@@ -259,7 +259,7 @@ impl Proposer {
         self.phase = phase;
     }
 
-    /// What is to be sent to those who have not answered yet.
+    /// What is to be sent to the holders that have not answered yet.
     #[must_use]
     pub fn messages(&self) -> Vec<(MemberIndex, Message)> {
         match &self.phase {
@@ -350,7 +350,7 @@ impl Proposer {
         Some(Step::AcceptHere(own.me, self.accept(own.me, proposal, Some(own))))
     }
 
-    /// Those who have not answered will not: each has failed.
+    /// Counts each holder that has not answered as failed.
     pub fn give_up(&mut self) -> Step {
         let silent: Vec<_> = self.messages().into_iter().map(|(member, _)| member).collect();
         let mut steps = silent.into_iter().map(|member| self.on_reply(self.question, member, None));

@@ -122,9 +122,9 @@ impl Record {
         self.accepted.as_ref().filter(|mine| !self.decided && !mine.items.is_empty()).map(|mine| mine.id)
     }
 
-    /// The batch of which it has to be known what became before anybody is told what a key holds, and what it writes there:
-    /// somebody may have been told already that it has. Once it is no longer the [undecided](Record::undecided) one, what it
-    /// wrote is part of the data; those after it need not be waited for, since nobody can have been told of them before.
+    /// The undecided batch that writes a key, and what it writes there. A read of the key has to wait for it: a client may have been
+    /// answered already that it took place. Once it is no longer the [undecided](Record::undecided) one, what it
+    /// wrote is part of the data; those after it need not be waited for, since no client was answered for them before the read began.
     #[must_use]
     pub fn undecided_item(&self, key: &[u8]) -> Option<(BatchId, &Item)> {
         let batch = self.accepted.as_ref().filter(|_| !self.decided)?;

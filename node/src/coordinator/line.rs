@@ -40,7 +40,7 @@ pub async fn call_blocked_clients(coordinator: Coordinator) {
 
 impl Coordinator {
     fn call(&self, node: Uuid, number: u64) {
-        // Nobody waits for an answer: a client looks for itself now and then.
+        // No answer is awaited: a client looks for itself now and then.
         if node == self.parts.ring.incarnation() {
             self.parts.replica.lines.tell(number);
         } else if let Some(peer) = self.parts.peers.by_incarnation(node) {
@@ -48,13 +48,13 @@ impl Coordinator {
         }
     }
 
-    /// Has a client wait in line, and returns what ends when it is called. `None`: for some of it nobody keeps a line.
+    /// Has a client wait in line, and returns what ends when it is called. `None`: for some of it no node keeps a line.
     pub(super) fn wait_for_turn(&self, awaited: &[Awaited], place: PlaceInLine) -> Option<BoxFuture<'static, ()>> {
         let called = self.parts.replica.lines.listen(place.number);
         self.tell_keepers(awaited, place, false).then(|| called.map(drop).boxed())
     }
 
-    /// Tells those who keep the lines that a client waits, or that it does not any more. Whether there is one for each.
+    /// Tells the nodes that keep the lines that a client waits, or that it does not any more. Whether there is one for each.
     pub(super) fn tell_keepers(&self, awaited: &[Awaited], place: PlaceInLine, leaves: bool) -> bool {
         let Some(installed) = self.parts.ring.load() else { return false };
         let peer = |member: MemberIndex| self.parts.peers.by_index(member).filter(|peer| peer.is_up());

@@ -84,7 +84,7 @@ pub(crate) struct NodeParts {
     pub anti_entropy: Arc<AntiEntropy>,
     /// Removes dead objects everywhere.
     pub collector: Arc<Collector>,
-    /// Those who listen here.
+    /// Subscriptions of the clients of this node.
     pub broker: Arc<Broker>,
     /// What runs transactions.
     pub programs: Arc<dyn Programs>,

@@ -22,7 +22,7 @@ const TURN: Duration = Duration::from_secs(2);
 pub async fn notify_of_gone_keys(coordinator: Coordinator) {
     loop {
         let mut gone = coordinator.parts.collector.next_gone().await;
-        // Who deletes a key tells so, unless nodes of earlier versions serve.
+        // The command that deletes a key tells so, unless nodes of earlier versions serve.
         let commands_tell = coordinator.all_tell_events();
         gone.retain(|gone| Database::of(&gone.key).is_of_clients() && (gone.expired || !commands_tell));
         if gone.is_empty() || !anyone_listens(&coordinator).await {

@@ -1,4 +1,4 @@
-//! Messages to those who listen, at whatever node they do.
+//! Messages to subscribers, at whatever node they are.
 
 use super::Coordinator;
 use annulus_proto::v1::{Listening, Publish, Subscribers, reply, request::Operation, subscribers};
@@ -69,7 +69,7 @@ impl Coordinator {
         reply::Result::Delivered(self.parts.broker.deliver(&Message { channel, payload, sharded }))
     }
 
-    /// Who listens here, for another node.
+    /// The subscriptions here, for another node.
     pub(super) fn subscribers_for(&self, asked: &Subscribers) -> reply::Result {
         let subscription = match asked.kind() {
             subscribers::Kind::Channels => Subscription::Channel,

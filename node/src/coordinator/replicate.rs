@@ -271,7 +271,7 @@ impl Replication {
         });
     }
 
-    /// The lists changed: what was stored counts on, and whoever is new to the lists is sent the object too.
+    /// The lists changed: what was stored counts on, and members that are new to the lists are sent the object too.
     fn follow_ring(self: &Arc<Self>, state: &mut State) {
         let Some(installed) = self.coordinator.parts.ring.load() else { return };
         if installed.view.epoch() > state.installed.view.epoch() {
@@ -308,7 +308,7 @@ impl Replication {
             return self.failed(state, member, error.to_string());
         }
         state.awaited += 1;
-        // It was sent the object all the same, should it be there after all; but nobody waits for it.
+        // It was sent the object all the same, should it be there after all; but the write does not wait for it.
         if !peer.is_up() {
             self.cover(state, member);
         }

@@ -53,7 +53,7 @@ impl Coordinator {
                 }
                 Ok(Some(Err(error))) => failures.push(error),
                 Ok(None) => break,
-                // Who says nothing for so long cannot be reached.
+                // A member that is silent for so long counts as unreachable.
                 Err(_) if !pages.is_empty() && began.elapsed() >= self.parts.limits.replica_timeout * 3 => break,
                 Err(_) => look += LOOK_PAUSE,
             }

@@ -142,13 +142,13 @@ impl Peer {
     }
 
     /// Whether it is to be sent requests: there is a stream to it, and it is neither silent for longer than is likely
-    /// nor fails to answer. What this node thinks of it, and nobody else's business.
+    /// nor fails to answer. This is the view of this node alone.
     #[must_use]
     pub fn is_up(&self) -> bool {
         self.is_connected() && self.health.is_alive()
     }
 
-    /// Whether there is a stream to it that takes requests. A suspected peer can still be sent some; only nobody should count on it.
+    /// Whether there is a stream to it that takes requests. A suspected peer can still be sent some; they may not be answered.
     #[must_use]
     pub fn is_connected(&self) -> bool {
         self.up.load(Ordering::Acquire) && !self.leaving.load(Ordering::Acquire)
@@ -188,7 +188,7 @@ impl Peer {
     /// [`PeerError`], each saying whether the request may have been carried out.
     pub async fn request(self: &Arc<Self>, key: Bytes, placement_epoch: u64, operation: Operation) -> Answer {
         let (reply_tx, reply) = oneshot::channel();
-        // Nobody may wait any more.
+        // The caller may have given up.
         self.send(key, placement_epoch, operation, move |answer| drop(reply_tx.send(answer)))?;
         reply.await.unwrap_or(Err(PeerError::Lost))
     }
@@ -251,7 +251,7 @@ impl Peer {
     fn fail_all(&self, source: &mut mpsc::Receiver<Request>, error: &PeerError) {
         while source.try_recv().is_ok() {}
         let ended = self.pending.take_all();
-        // Whoever hears of the end may ask again.
+        // First, since the callbacks may send their requests again.
         self.health.forget();
         for Pending { on_reply, .. } in ended {
             on_reply(Err(error.clone()));
@@ -413,7 +413,7 @@ async fn send<W: AsyncWrite + Unpin>(
             request = source.recv() => {
                 let Some(request) = request else { return Err(SessionError::Ended) };
                 taken.push(request);
-                // Whoever is about to run on this thread may have requests to add: a larger batch costs everyone less.
+                // Other tasks of this thread may have requests to add, and a larger batch costs less for each.
                 tokio::task::yield_now().await;
                 let mut bytes = 0;
                 while taken.len() < BATCH_REQUESTS_MAX && bytes < BATCH_BYTES_MAX {
@@ -425,7 +425,7 @@ async fn send<W: AsyncWrite + Unpin>(
                 peer.pending.retain_waiting(&mut taken);
                 frame.requests = std::mem::take(&mut taken);
             }
-            // Told at once: whoever is behind asks for the ring.
+            // Told at once: a peer that is behind asks for the ring.
             Ok(()) = epochs.changed() => {}
             () = beats.next(|| peer.health.owes_since().is_some()) => {}
         }

@@ -34,7 +34,7 @@ pub trait RequestHandler: Send + Sync + 'static {
     /// Carries out one request. Everything up to the first wait happens in the order of the frame.
     fn handle(self: Arc<Self>, request: Request) -> BoxFuture<'static, Handled>;
 
-    /// The answer to a request whose object was being stored, with those who read it alone.
+    /// The answer to a request whose object was being stored, with the nodes that have read leases on it.
     fn stored(&self, outcome: Result<(), StorageError>, readers: Vec<NodeId>) -> reply::Result;
 }
 
@@ -42,7 +42,7 @@ pub trait RequestHandler: Send + Sync + 'static {
 pub enum Handled {
     /// Its answer.
     Done(reply::Result),
-    /// Its object is queued; it is answered when that is durable, with those who read it alone.
+    /// Its object is queued; it is answered when that is durable, with the nodes that have read leases on it.
     Storing(Submitted, Vec<NodeId>),
 }
 
@@ -105,7 +105,7 @@ impl PeerService {
         }
     }
 
-    /// Who speaks, and whether this node is meant.
+    /// The incarnation of the sender, and whether this node is meant.
     fn check(&self, first: &Frame) -> Result<(Uuid, bool), Status> {
         let hello = first.hello.as_ref().ok_or_else(|| Status::invalid_argument("the first frame is no hello"))?;
         let ring = &self.peers.ring;

@@ -2,7 +2,7 @@
 //! heard.
 //!
 //! While an answer is owed on a stream, both ends give signs of life often, and silence is noticed soon. Otherwise they hardly do:
-//! what an idle stream costs, each node would pay for each other. Nodes of the first releases know only the former.
+//! what an idle stream costs, each node would pay for each other. Older nodes know only the former.
 
 use dynamo::detector::{Detector, Silence};
 use parking_lot::Mutex;

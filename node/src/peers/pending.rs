@@ -27,7 +27,7 @@ pub(super) struct Pending {
     pub(super) _held: HeldBytes,
 }
 
-/// Bytes of the requests that a peer has yet to answer. Whoever sent one keeps it until then, and so may the peer.
+/// Bytes of the requests that a peer has yet to answer. The sender keeps each until then, and so may the peer.
 pub(super) struct UnansweredBytes {
     own: AtomicUsize,
     /// Those of all peers.

@@ -271,7 +271,7 @@ impl Counters {
         (0..).zip(&self.slots).filter(move |(_, count)| has_keys(count)).map(|(slot, _)| slot)
     }
 
-    /// Forgets when objects of a hash slot expire. Whoever calls this looks at all of them then, and says of each that
+    /// Forgets when objects of a hash slot expire. The caller looks at all of them then, and says of each that
     /// will expire that it is [`due`](Counters::due). A look that is not [ended](SlotScan::end) has to be taken again.
     #[must_use]
     pub fn look(&self, slot: usize) -> SlotScan<'_> {
@@ -299,7 +299,7 @@ impl Counters {
         self.databases.iter().for_each(|count| bytes.put_i64_le(count.load(Ordering::Relaxed)));
     }
 
-    /// Reads what [`encode`](Counters::encode) has written; `None`: it ends too early, or nobody has counted this. `by_database`: else an
+    /// Reads what [`encode`](Counters::encode) has written; `None`: it ends too early, or lacks a count. `by_database`: else an
     /// earlier version has written it, which did not tell databases apart.
     pub(super) fn decode(bytes: &mut Bytes, by_database: bool) -> Option<Self> {
         let possible = |count: &i64| (0..COUNT_END).contains(count);

@@ -32,7 +32,7 @@ impl GracePeriod {
             let turn = self.turn.load(SeqCst);
             let side = side(turn);
             self.open[side].fetch_add(1, SeqCst);
-            // Nobody has begun to wait for the other side in between.
+            // No task has begun to wait for the other side in between.
             if self.turn.load(SeqCst) == turn {
                 return OperationGuard { grace_period: self.clone(), side };
             }

@@ -25,10 +25,10 @@ pub struct Lines {
     lines: Mutex<BTreeMap<Awaited, Line<Client>>>,
     /// Whether there is any. Keys are changed all the time, and hardly ever does anyone wait.
     is_any: AtomicBool,
-    /// Those in which there may be something for who waits first.
+    /// Those in which there may be something for the first client.
     changed: Mutex<BTreeSet<Awaited>>,
     more: Notify,
-    /// Somebody who was called has come, or does not wait any more.
+    /// A client that was called has come, or does not wait any more.
     come: Notify,
     /// Clients of this node that wait, by number.
     called: Mutex<BTreeMap<u64, oneshot::Sender<()>>>,
@@ -92,7 +92,7 @@ impl Lines {
         }
     }
 
-    /// How long until somebody who was called has had enough time, or may have left without a word.
+    /// How long until a client that was called has had enough time, or may have left without a word.
     fn pause(&self) -> Duration {
         let lines = self.lines.lock();
         match lines.values().any(Line::has_called) {
@@ -102,7 +102,7 @@ impl Lines {
         }
     }
 
-    /// Forgets who has left, and returns for what someone was called.
+    /// Forgets clients that have left, and returns for what a client was called.
     fn due(&self, now_ms: u64) -> Vec<Awaited> {
         let mut lines = self.lines.lock();
         let due = lines.iter().filter(|(_, line)| line.has_called()).map(|(awaited, _)| awaited.clone()).collect();
@@ -153,7 +153,7 @@ impl Lines {
         found
     }
 
-    /// Whether somebody has the turn that is awaited.
+    /// Whether a client has the turn that is awaited.
     pub fn is_taken(&self, awaited: &Awaited, now_ms: u64) -> bool {
         self.lines.lock().get(awaited).is_some_and(|line| line.is_taken(now_ms))
     }

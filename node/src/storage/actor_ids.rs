@@ -41,13 +41,13 @@ impl ActorIds {
     /// Takes a series for this start.
     ///
     /// # Errors
-    /// When the engine fails. At most, a series is taken that nobody uses.
+    /// When the engine fails. At most, a series is taken and never used.
     pub fn open(engine: Arc<dyn Engine>, random: u32) -> Result<Self, EngineError> {
         Self::open_with(engine, random, COUNTER_BITS)
     }
 
     fn open_with(engine: Arc<dyn Engine>, random: u32, counter_bits: u32) -> Result<Self, EngineError> {
-        // One and up: zero is nobody's birth, so it can stand for "none".
+        // One and up: no birth is zero, so it can stand for "none".
         let series = take_series(engine.as_ref(), u64::from(random) + 1)?;
         Ok(Self {
             engine,

@@ -75,7 +75,7 @@ impl DiskGuard {
         if left < bytes_reserved { Err(StorageError::DiskFull { bytes_free, bytes_reserved }) } else { Ok(()) }
     }
 
-    /// Looks by itself: while nothing is written, nobody else does.
+    /// Looks by itself: while nothing is written, no commit does.
     pub(super) fn is_full(&self) -> bool {
         self.check(Purpose::Data, self.bytes_wanted.load(Ordering::Relaxed)).is_err()
     }

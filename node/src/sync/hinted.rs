@@ -159,7 +159,7 @@ fn written_ms(hint: &HeldHint) -> Option<u64> {
     object.max_timestamp().map(Hlc::millis)
 }
 
-/// Who has to have the object before the hint may go: its target while the ring lists it for the partition, else
+/// The members that must have the object before the hint may go: its target while the ring lists it for the partition, else
 /// all current holders of the partition.
 fn receivers(installed: &Installed, target: Uuid, hint: &HeldHint) -> Vec<MemberIndex> {
     let holders = installed.placement(hint.token).holders();

@@ -73,7 +73,7 @@ fn next_parts(left: &mut Vec<Range<u64>>, mut count: u64, backwards: bool) -> Ve
     parts
 }
 
-/// A tree of entries in ascending order. Nodes of the first release read no other than a single page.
+/// A tree of entries in ascending order. Nodes of level 1 read no other than a single page.
 fn tree(store: &Store<'_>, entries: Vec<Entry>) -> Tree {
     if store.has_trees() { Tree::of(entries) } else { Tree::flat(entries) }
 }

@@ -1,4 +1,4 @@
-//! Collections as the first release stores them: lists, sorted sets and streams whole, in one value; sets and hashes in cells
+//! Collections as data level 1 stores them: lists, sorted sets and streams whole, in one value; sets and hashes in cells
 //! that merge. They are read for good, and written as long as nodes of that release may have to read them.
 
 use super::scores;
@@ -86,7 +86,7 @@ pub(super) async fn write(
     store.write_packed(key, kind, &data).await
 }
 
-/// Changes no cells but those that have to be: others may be changed by a node of the first release at the same time.
+/// Changes no cells but those that have to be: others may be changed by a node of level 1 at the same time.
 async fn write_cells(store: &Store<'_>, key: &Bytes, kind: Kind, entries: Vec<Entry>) -> Result<(), CommandError> {
     let found = store.read(key).await?;
     let before: BTreeMap<Bytes, Bytes> = match found.of_kind(kind)? {

@@ -50,7 +50,7 @@ pub(crate) async fn hincrby(store: &Store<'_>, arguments: &[Bytes]) -> Result<Re
     let (key, field) = (&arguments[1], &arguments[2]);
     let by = integer(&arguments[3]).ok_or(CommandError::NotInteger)?;
     if !store.has_trees() && store.read(key).await?.visible().is_none_or(|hash| hash.tree().is_none()) {
-        // What a node of the first release adds at the same time stays.
+        // What a node of level 1 adds at the same time stays.
         return Ok(Reply::Integer(store.number(key, Change::IncrementField { field: field.clone(), by }).await?));
     }
     let mut after = 0;

@@ -79,7 +79,7 @@ impl<'a> Store<'a> {
         self.inner.tell(&[KeyEvent::new(self.stored(key), event)]);
     }
 
-    /// Whether collections may be written as [trees](crate::collections): nodes of the first release cannot read them.
+    /// Whether collections may be written as [trees](crate::collections): nodes of level 1 cannot read them.
     pub(crate) fn has_trees(&self) -> bool {
         self.inner.level() > LEVEL_FIRST
     }

@@ -101,7 +101,7 @@ pub(crate) struct Choices {
     pub(crate) queued: Option<usize>,
     /// Keys.
     pub(crate) watched: usize,
-    /// Who is told what it is to forget, zero for itself; `None`: it keeps no copies.
+    /// The client that gets its invalidations, zero for itself; `None`: it keeps no copies.
     pub(crate) redirect: Option<u64>,
     /// Whether that is of all keys, wherever it has read them.
     pub(crate) keeps_anything: bool,

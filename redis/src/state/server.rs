@@ -29,7 +29,7 @@ pub(crate) struct Server {
     pub(crate) metrics: Arc<FrontMetrics>,
     /// The last reply to CLUSTER SLOTS.
     pub(crate) slots: SlotsCache,
-    /// Who may do what.
+    /// Users and their rights.
     pub(crate) acl: Arc<Acl>,
     /// Scripts that clients may name.
     pub(crate) scripts: Scripts,
@@ -39,11 +39,11 @@ pub(crate) struct Server {
     pub(crate) slow_log: SlowLog,
     /// Errors answered, by their first word.
     pub(crate) errors: ErrorCounts,
-    /// Who listens to what at this node.
+    /// Subscriptions of the clients of this node.
     pub(crate) broker: Arc<Broker>,
     /// What all clients hold, those of other interfaces included.
     pub(crate) memory: Arc<Memory>,
-    /// Those who walk along the ring: each looks at much at once.
+    /// Limits how many commands walk along the ring at once, as SCAN does: each reads much.
     pub(crate) walks: Semaphore,
     /// What runs programs over several hash slots.
     pub(crate) across_slots: Arc<AcrossSlots>,

@@ -33,7 +33,7 @@ pub(crate) struct Session {
     pub(crate) transaction: Pending,
     /// Where it is, if that is known.
     address: Option<IpAddr>,
-    /// Who it is; `None`: it has to say so first.
+    /// Its user; `None`: it has to log in first.
     pub(crate) user: Option<Arc<User>>,
 }
 

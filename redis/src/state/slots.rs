@@ -37,7 +37,7 @@ pub(crate) struct SlotRange {
     pub(crate) members: Vec<MemberIndex>,
 }
 
-/// The slots, each run of them with those who serve it: reachable ones, if there is any.
+/// The slots, each run of them with the nodes that serve it: reachable ones, if there is any.
 pub(crate) fn ranges(view: &RingView, unreachable: &[String]) -> Vec<SlotRange> {
     let width = u32::from(SLOTS) / view.count().get();
     let reachable =

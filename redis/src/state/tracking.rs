@@ -4,8 +4,8 @@
 //! a Redis server with a small table of tracked keys does: no copy is used for much longer than [`COPY_LASTS`]. What it writes
 //! itself it is told to forget at once.
 //!
-//! With BCAST nobody knows what it keeps. While there is such a client, holders tell its node of all keys that change. Nodes of earlier
-//! commits do not: as long as there is one, it is told to forget everything each time.
+//! With BCAST the node does not know what the client keeps. While there is such a client, holders tell its node of all keys that change.
+//! Nodes of earlier commits do not: as long as there is one, it is told to forget everything each time.
 
 use crate::broker::{Delivery, Mailbox};
 use crate::protocol::reply::Reply;

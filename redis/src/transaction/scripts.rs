@@ -98,7 +98,7 @@ pub(crate) fn of_scripts(store: &dyn KeyValue) -> Store<'_> {
     Store::of(store, Database::OF_SCRIPTS)
 }
 
-/// The set that has the name of a loaded script: one of 256, by how the name begins, since a set holds some 15,000.
+/// The set that has the name of a loaded script: one of 256, by how the name begins, since at level 1 a set holds some 15,000.
 fn loaded_set(name: &str) -> Bytes {
     Bytes::from(format!("loaded:{name:.2}"))
 }

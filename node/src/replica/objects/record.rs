@@ -29,8 +29,8 @@ impl Objects {
     /// Changes a record that is kept here, and objects that are kept elsewhere: `decide` sees the record and says what comes,
     /// `merge` sees the newest value of each object and says what to store in its place, `None` to leave it as it is.
     ///
-    /// Both run under the locks of what they see, as in [`Objects::update`]. The record is locked first; nobody locks one
-    /// while having an object locked. `None`: there was nothing to change, and what is here is durable.
+    /// Both run under the locks of what they see, as in [`Objects::update`]. The record is locked first; never lock one
+    /// while an object is locked. `None`: there was nothing to change, and what is here is durable.
     ///
     /// # Errors
     /// Those of the engine, of `decide` and of `merge`; nothing was changed.
@@ -78,7 +78,7 @@ impl Objects {
             self.update_leaves(&key, before, Some(known.hash));
             (known, key)
         });
-        // What is only pending is queued once more, so that whoever is told "unchanged" is not told so of something that a
+        // What is only pending is queued once more, so that a caller that is told "unchanged" is not told so of something that a
         // failing commit may still take away.
         if let Some((known, key)) = record.or(pending.map(|known| (known, key))) {
             let value = known.value.clone();

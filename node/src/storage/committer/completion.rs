@@ -79,7 +79,7 @@ impl Submitted {
     /// Calls a listener with the outcome, at once if it is known.
     pub fn tell(self, listener: Arc<dyn OnDurable>) {
         let mut waiting = self.completion.waiting.lock();
-        // Whoever sets the outcome takes the lock afterwards.
+        // The committer takes the lock after it has set the outcome.
         match self.completion.outcome.get() {
             None => waiting.push(Waiting::Listener(listener)),
             Some(outcome) => {
@@ -99,7 +99,7 @@ impl Future for Submitted {
             return Poll::Ready(outcome.clone());
         }
         let mut waiting = completion.waiting.lock();
-        // The outcome may have come between the look and the lock; whoever sets it takes the lock afterwards.
+        // The outcome may have come between the look and the lock; the committer takes the lock afterwards.
         if let Some(outcome) = completion.outcome.get() {
             return Poll::Ready(outcome.clone());
         }

@@ -287,7 +287,7 @@ impl Shared {
         while self.queue.lock().is_idle() {
             self.filled.notified().await;
         }
-        // Where processors are scarce, whoever is ready to run may have changes to add, and the more a flush makes
+        // Where processors are scarce, threads that are ready to run may have changes to add, and the more a flush makes
         // durable, the less each costs. Where they are not, this returns at once.
         std::thread::yield_now();
         self.queue.lock().pop()

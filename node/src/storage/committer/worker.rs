@@ -75,10 +75,10 @@ impl<F: Fn(&[Change], &Result<(), StorageError>)> Worker<F> {
     /// Fails a batch and all that may have been computed from it.
     ///
     /// A change is computed under its key's lock from what is pending, and queued before the lock is let go. The
-    /// callback, which takes that lock, makes the pending changes of the batch forgotten; whoever was computing from
+    /// callback, which takes that lock, makes the pending changes of the batch forgotten; a writer that was computing from
     /// them has queued the result by then. So whatever is in the queue afterwards may build on a change that was not
     /// stored, and fails as well; what comes later is computed from what the engine has. No task is notified before that,
-    /// so whoever tries again after a failure is not taken for one who built on it.
+    /// so a retry after a failure is not taken for a change that built on it.
     fn fail(&self, batch: Batch, error: StorageError) {
         let mut failed = vec![self.report(batch, Err(error.clone()))];
         loop {

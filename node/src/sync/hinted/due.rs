@@ -19,7 +19,7 @@ const PAUSES_MAX: u32 = 32;
 pub(super) struct DeliveryConditions {
     /// Partitions that it holds; hints of all others go to their holders.
     held: Vec<u32>,
-    /// Who is reached of those that its hints may go to.
+    /// Which of the members that its hints may go to are reached.
     reached: Vec<MemberIndex>,
 }
 
@@ -40,7 +40,7 @@ impl DeliveryConditions {
         }
     }
 
-    /// Whether there is anybody to deliver to.
+    /// Whether there is a member to deliver to.
     pub(super) fn is_reached(&self) -> bool {
         !self.reached.is_empty()
     }
