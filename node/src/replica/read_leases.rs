@@ -8,6 +8,11 @@
 //! A reader has one lease from each grantor, for all slots that were the same when they were compared. It ends by itself, for the reader
 //! sooner than for the grantor, so that no clock has to show the right time: they may run 5 % apart. After a gap it has another id, and what
 //! was compared before counts no more.
+//!
+//! The reader is the first holder that can be reached, and the grantor the one that it would ask. One message asks for thousands of slots, and
+//! while any of them is read, one each 100 ms renews the lease. A reader that keeps writes waiting loses the slot; if it does not answer, the
+//! lease ends after 360 ms. A node that starts serves only after that time, and tells the operator of a new ring only then, so that no lease
+//! outlives the lists that it was granted by.
 
 use crate::fault_injection;
 use dynamo::token::SLOTS;

@@ -1,4 +1,7 @@
 //! What the RESP front end has a transaction do: commands, carried out one after the other over the keys that were read.
+//!
+//! A program may be run again, so it has no effect but what it returns. The front end sends the messages that it publishes once it has
+//! taken place.
 
 use super::command::{at_once, carry_out, found};
 use super::messages::{Answer, Command, Placed, Program, Transfer, Watched};

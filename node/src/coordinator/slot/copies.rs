@@ -1,7 +1,7 @@
 //! What the keys of a batch hold while it runs.
 //!
 //! They were read before, from a quorum or at this node. Pages of large collections were not, since there may be thousands: a command
-//! that comes to one reads it from this node's storage.
+//! that comes to one reads it from this node's storage, and from a quorum if it is missing there.
 
 use crate::coordinator::get::decode;
 use crate::fault_injection;
