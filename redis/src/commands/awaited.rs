@@ -1,6 +1,6 @@
 //! What clients can wait for in a key, as they tell the node that keeps their line.
 
-use super::streams::EntryId;
+use super::entry_id::EntryId;
 use super::{collection, stream_trees};
 use bytes::{Buf, Bytes};
 use dynamo::object::{Kind, Object};

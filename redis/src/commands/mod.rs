@@ -11,6 +11,7 @@ pub(crate) mod digest;
 pub(crate) mod dispatch;
 pub(crate) mod dump;
 pub(crate) mod each_key;
+pub(crate) mod entry_id;
 pub(crate) mod field_expiry;
 pub(crate) mod fields;
 mod flat;

@@ -1,8 +1,9 @@
 //! Consumer groups of streams: XGROUP, XREADGROUP, XACK, XPENDING, XCLAIM, XAUTOCLAIM.
 
+use super::entry_id::EntryId;
 use super::store::Store;
 use super::stream_trees::{Group, Pending, Stream};
-use super::streams::{EntryId, Wanted, bound, by_stream, wanted};
+use super::streams::{Wanted, bound, by_stream, wanted};
 use crate::catalogue::help;
 use crate::protocol::error::{CommandError, shown};
 use crate::protocol::parse::integer;

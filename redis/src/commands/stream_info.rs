@@ -1,9 +1,9 @@
 //! XINFO: streams and who reads them.
 
+use super::entry_id::EntryId;
 use super::store::Store;
 use super::stream_groups::no_such_group;
 use super::stream_trees::{Consumer, Group, Pending, Stream};
-use super::streams::EntryId;
 use crate::catalogue::help;
 use crate::protocol::error::CommandError;
 use crate::protocol::parse::integer;

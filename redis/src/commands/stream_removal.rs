@@ -1,8 +1,8 @@
 //! XDELEX and XACKDEL: entries are removed with regard to the groups that have yet to deal with them.
 
+use super::entry_id::EntryId;
 use super::store::{Store, positive};
 use super::stream_trees::Stream;
-use super::streams::EntryId;
 use crate::protocol::error::CommandError;
 use crate::protocol::reply::Reply;
 use bytes::Bytes;

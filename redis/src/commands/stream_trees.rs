@@ -4,8 +4,8 @@
 //! nodes, and from there when it is read.
 
 use super::collection::Collection;
+use super::entry_id::EntryId;
 use super::store::{Found, Store};
-use super::streams::EntryId;
 use crate::collections;
 use crate::protocol::error::CommandError;
 use crate::protocol::reply::Reply;

@@ -20,7 +20,7 @@ mod stream;
 mod value;
 mod writer;
 
-pub use crate::commands::streams::EntryId;
+pub use crate::commands::entry_id::EntryId;
 pub use crate::glob::matches;
 pub use convert::{Converted, convert};
 pub use current::{Key, KeyPage, holds_keys, holds_more_than, keys_from, read_keys, remove};

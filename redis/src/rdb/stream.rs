@@ -4,7 +4,7 @@ use super::RdbError;
 use super::compact::{Element, listpack, put_listpack};
 use super::reader::Reader;
 use super::writer::{put_length, put_string};
-use crate::commands::streams::EntryId;
+use crate::commands::entry_id::EntryId;
 use crate::protocol::parse::integer;
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message;

@@ -9,9 +9,9 @@
 use super::run_without_blocking;
 use crate::catalogue::table::{Id, Spec};
 use crate::clients::memory::{Held, REPLY_COPIES};
+use crate::commands::entry_id::EntryId;
 use crate::commands::lists::{End, Take};
 use crate::commands::store::{Scope, Store};
-use crate::commands::streams::EntryId;
 use crate::commands::{awaited, sorted_sets, stream_groups, streams};
 use crate::protocol::error::CommandError;
 use crate::protocol::parse::timeout_of_seconds;

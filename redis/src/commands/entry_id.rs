@@ -1,0 +1,64 @@
+//! The IDs of the entries of streams.
+
+use crate::protocol::error::CommandError;
+use prost::Message;
+use std::fmt;
+
+const INVALID_ID: CommandError = CommandError::Fixed("ERR Invalid stream ID specified as stream command argument");
+
+/// Number of an entry.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Message)]
+pub struct EntryId {
+    /// Milliseconds since 1970.
+    #[prost(uint64, tag = "1")]
+    pub ms: u64,
+    /// Its place among those of the same time.
+    #[prost(uint64, tag = "2")]
+    pub sequence: u64,
+}
+
+impl fmt::Display for EntryId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}-{}", self.ms, self.sequence)
+    }
+}
+
+impl EntryId {
+    pub(crate) const MIN: Self = Self { ms: 0, sequence: 0 };
+    pub(crate) const MAX: Self = Self { ms: u64::MAX, sequence: u64::MAX };
+
+    pub(crate) fn next(self) -> Option<Self> {
+        match self.sequence.checked_add(1) {
+            Some(sequence) => Some(Self { sequence, ..self }),
+            None => Some(Self { ms: self.ms.checked_add(1)?, sequence: 0 }),
+        }
+    }
+
+    pub(crate) fn previous(self) -> Option<Self> {
+        match self.sequence.checked_sub(1) {
+            Some(sequence) => Some(Self { sequence, ..self }),
+            None => Some(Self { ms: self.ms.checked_sub(1)?, sequence: u64::MAX }),
+        }
+    }
+
+    /// 16 bytes, in whose order the numbers are.
+    pub(crate) fn to_bytes(self) -> [u8; 16] {
+        (u128::from(self.ms) << 64 | u128::from(self.sequence)).to_be_bytes()
+    }
+
+    /// The number that these bytes are.
+    pub(crate) fn from_bytes(bytes: [u8; 16]) -> Self {
+        let number = u128::from_be_bytes(bytes);
+        Self { ms: (number >> 64) as u64, sequence: number as u64 }
+    }
+
+    /// A number as clients write it; `sequence`: what is meant if they leave out the second part.
+    pub(crate) fn parse(text: &[u8], sequence: u64) -> Result<Self, CommandError> {
+        let text = std::str::from_utf8(text).map_err(|_| INVALID_ID)?;
+        let (ms, sequence) = match text.split_once('-') {
+            Some((ms, sequence)) => (ms, sequence.parse().map_err(|_| INVALID_ID)?),
+            None => (text, sequence),
+        };
+        Ok(Self { ms: ms.parse().map_err(|_| INVALID_ID)?, sequence })
+    }
+}
