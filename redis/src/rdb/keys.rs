@@ -9,7 +9,7 @@ use crate::commands::store::{Scope, Store};
 use crate::database::Database;
 use crate::protocol::error::CommandError;
 use crate::store::{Consistency, KeyValue, RequestError};
-use crate::transaction::command::at_once;
+use crate::transaction::command::block_on;
 use crate::transaction::functions::{self, Functions};
 use crate::transaction::messages::{Answer, Command, Program};
 use crate::transaction::scripts::of_scripts;
@@ -104,7 +104,7 @@ impl Items {
 
 fn item_of(pages: &SnapshotStore, stored: &Bytes, object: Object) -> Result<Option<Item>, String> {
     let (database, key) = Database::of_stored(stored);
-    let visible = at_once(visible_value(pages, database, &key, object))?;
+    let visible = block_on(visible_value(pages, database, &key, object))?;
     let item =
         |(value, expires_at_ms)| Item { database: database.number().into(), key, value: Ok(value), expires_at_ms };
     Ok(visible.map(item))

@@ -55,7 +55,7 @@ pub(crate) fn carry_out(
         _ if matches!(spec.access, Access::None | Access::All) => Err(NOT_ALLOWED),
         _ => {
             let there = Store { inner: store, scope: *scope };
-            match store.all_or_nothing(|| at_once(dispatch::carry_out(&there, spec, arguments))) {
+            match store.all_or_nothing(|| block_on(dispatch::carry_out(&there, spec, arguments))) {
                 // They are read, and all of this is done again. What comes next may need others.
                 Err(CommandError::MissingPages) => Ok(Reply::Null),
                 Ok(reply) => {
@@ -69,7 +69,7 @@ pub(crate) fn carry_out(
 }
 
 /// The result of what waits for nothing but memory.
-pub(crate) fn at_once<T>(work: impl Future<Output = T>) -> T {
+pub(crate) fn block_on<T>(work: impl Future<Output = T>) -> T {
     let mut work = pin!(work);
     loop {
         if let Poll::Ready(done) = work.as_mut().poll(&mut Context::from_waker(Waker::noop())) {

@@ -409,7 +409,7 @@ fn statistics(libraries: &[Arc<Library>]) -> Reply {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::transaction::command::at_once;
+    use crate::transaction::command::block_on;
     use crate::transaction::snapshot_store::SnapshotStore;
     use std::collections::HashMap;
 
@@ -429,7 +429,7 @@ mod tests {
         let index = (stored(INDEX), object(&Bytes::from(sha.clone())));
         let store = SnapshotStore::of(HashMap::from([index, (code_key(&sha), object(&code))]), 0);
         let arguments = ["FCALL", "F", "1", "key", "argument"].map(Bytes::from).to_vec();
-        let called = at_once(Functions::default().called(&store, Id::Fcall, arguments)).unwrap();
+        let called = block_on(Functions::default().called(&store, Id::Fcall, arguments)).unwrap();
         assert_eq!(
             (&called[0][..], &called[2..]),
             (&b"eval"[..], &["1", "key", "argument", "f"].map(Bytes::from)[..])

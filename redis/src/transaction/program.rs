@@ -3,7 +3,7 @@
 //! A program may be run again, so it has no effect but what it returns. The front end sends the messages that it publishes once it has
 //! taken place.
 
-use super::command::{at_once, carry_out, found};
+use super::command::{block_on, carry_out, found};
 use super::messages::{Answer, Command, Placed, Program, Transfer, Watched};
 use super::script;
 use super::snapshot_store::{ProgramEffects, SnapshotStore};
@@ -148,7 +148,7 @@ fn store_placed(store: &SnapshotStore, placed: &Placed) -> Result<(), CommandErr
         placed.object().map_err(|error| CommandError::Text(format!("ERR an object cannot be read: {error}")))?;
     let (database, key) = Database::of_stored(&placed.key);
     let there = Store::of(store, database);
-    at_once(several_keys::store_computed(&there, &key, &Found::new(object, store.now_ms())))
+    block_on(several_keys::store_computed(&there, &key, &Found::new(object, store.now_ms())))
 }
 
 /// A user from a line; `None`: one with all rights. A line that cannot be read is a user without rights.

@@ -1,7 +1,7 @@
 //! Deletes pages that no key names any more: their collection was deleted or replaced, or has expired. And removes fields of hashes
 //! that have expired.
 
-use super::command::at_once;
+use super::command::block_on;
 use super::messages::{Answer, Program};
 use super::snapshot_store::SnapshotStore;
 use crate::broker::events::KeyEvent;
@@ -115,7 +115,7 @@ pub fn has_left_fields(reply: Bytes) -> bool {
 pub(super) fn remove_fields(store: &SnapshotStore, key: &Bytes) -> Result<Reply, CommandError> {
     let (database, name) = Database::of_stored(key);
     let there = Store::of(store, database);
-    let left = store.all_or_nothing(|| at_once(remove_expired(&there, &name)))?;
+    let left = store.all_or_nothing(|| block_on(remove_expired(&there, &name)))?;
     store.note_events(|is_there| {
         let names = match is_there(key) {
             Some(true) => &["hexpired"][..],

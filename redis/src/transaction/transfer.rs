@@ -12,7 +12,7 @@
 //! (`dynamo::collect`).
 
 use super::across_slots::{AcrossSlots, ByKey};
-use super::command::{at_once, found};
+use super::command::{block_on, found};
 use super::messages::{Answer, Placed, Program, Step, Transfer};
 use super::snapshot_store::SnapshotStore;
 use crate::broker::events::KeyEvent;
@@ -188,7 +188,7 @@ pub(super) fn run(store: &SnapshotStore, transfer: &Transfer) -> Result<Reply, C
     let [note, content] = [Hidden::Note, Hidden::Content].map(|what| transfer.hidden(&moved.source(), what));
     // What has been flushed since it was taken was there already.
     let is_flushed_at = |key: Bytes| {
-        let taken = at_once(hidden.read(&content))?.object().max_timestamp();
+        let taken = block_on(hidden.read(&content))?.object().max_timestamp();
         Ok::<_, CommandError>(taken.is_some_and(|taken| store.is_flushed(&key, taken)))
     };
     match transfer.step() {
@@ -200,22 +200,22 @@ pub(super) fn run(store: &SnapshotStore, transfer: &Transfer) -> Result<Reply, C
                 }
                 Ok(taken)
             };
-            let taken = store.all_or_nothing(|| at_once(take))?;
+            let taken = store.all_or_nothing(|| block_on(take))?;
             note_events(store, transfer)?;
             Ok(taken)
         }
         Step::Put => {
             let mark = transfer.hidden(&moved.target(), Hidden::Mark);
-            let found = at_once(hidden.read(&mark))?;
+            let found = block_on(hidden.read(&mark))?;
             if !found.object().is_empty() {
                 let ended = || Reply::from(uncertain("another node has ended the move"));
                 return Ok(found.string()?.map_or_else(ended, Reply::Encoded));
             }
-            let written = at_once(target.0.read(target.1))?.object().max_timestamp().map_or(0, |at| at.millis());
+            let written = block_on(target.0.read(target.1))?.object().max_timestamp().map_or(0, |at| at.millis());
             let is_late = store.now_ms() > transfer.begun_ms + LATE_MS;
             let is_overtaken = moved.takes_a_name() && is_late && written > transfer.begun_ms;
             let put = || {
-                let put = store.all_or_nothing(|| at_once(moved.carry((&hidden, &content), target)))?;
+                let put = store.all_or_nothing(|| block_on(moved.carry((&hidden, &content), target)))?;
                 note_events(store, transfer).map(|()| put)
             };
             let reply = match transfer.refusal.is_empty() {
@@ -226,26 +226,26 @@ pub(super) fn run(store: &SnapshotStore, transfer: &Transfer) -> Result<Reply, C
             };
             let reply = if did_something(&reply) { Reply::OK.encoded(Protocol::Resp2) } else { reply };
             let until_ms = store.now_ms() + MARK_MS;
-            at_once(hidden.overwrite(mark, reply.clone(), Some(until_ms)))?;
+            block_on(hidden.overwrite(mark, reply.clone(), Some(until_ms)))?;
             Ok(Reply::Encoded(reply))
         }
         Step::GiveBack => {
-            if at_once(hidden.read(&note))?.visible().is_none() {
+            if block_on(hidden.read(&note))?.visible().is_none() {
                 return Ok(Reply::Null);
             }
             if is_flushed_at(moved.source())? {
-                at_once(hidden.delete(note))?;
-                at_once(hidden.delete(content))?;
+                block_on(hidden.delete(note))?;
+                block_on(hidden.delete(content))?;
                 return Ok(Reply::Null);
             }
-            let back = store.all_or_nothing(|| at_once(moved.carry_back((&hidden, &content), source)));
+            let back = store.all_or_nothing(|| block_on(moved.carry_back((&hidden, &content), source)));
             let back = back.unwrap_or_else(Reply::from).encoded(Protocol::Resp2);
-            at_once(hidden.delete(note))?;
+            block_on(hidden.delete(note))?;
             if did_something(&back) {
                 return Ok(Reply::Null);
             }
             let name = name_beside(&moved.source(), transfer.id);
-            at_once(several_keys::rename((&hidden, &content), (source.0, &name)))?;
+            block_on(several_keys::rename((&hidden, &content), (source.0, &name)))?;
             Ok(Reply::Bulk(name))
         }
     }
