@@ -1,5 +1,5 @@
 //! A read: this node's own copy, if it has one, and those of as many others as r says. They are told the hash of what is
-//! here, and send what they have only if it differs (Cassandra's digest reads); then all is merged, and whoever had less is
+//! here, and send what they have only if it differs (Cassandra's digest reads); then all is merged, and a replica that had less is
 //! repaired. Keys that are asked for at once and have the same replicas are read together.
 
 use super::attempt::AttemptError;
@@ -88,13 +88,13 @@ impl Coordinator {
         let failed_commits = self.parts.replica.wait_until_readable(key).await.ok();
         self.check_key(key)?;
         let installed = self.installed()?;
-        let sought = self.sought(&installed, key, options, failed_commits);
-        if let Some(object) = self.read_alone(&installed, &sought) {
+        let key_read = self.key_read(&installed, key, options, failed_commits);
+        if let Some(object) = self.read_alone(&installed, &key_read) {
             return Ok(object);
         }
-        let reading = QuorumRead::begin(self, installed, vec![sought], options);
-        reading.wait_for_quorum().await?;
-        Ok(reading.shown(0, &reading.answers())?)
+        let quorum_read = QuorumRead::begin(self, installed, vec![key_read], options);
+        quorum_read.wait_for_quorum().await?;
+        Ok(quorum_read.shown(0, &quorum_read.answers())?)
     }
 
     /// Reads a key alone, if there is nothing to wait for.
@@ -102,7 +102,7 @@ impl Coordinator {
         let failed_commits = self.parts.replica.wait_until_readable(key).now_or_never()?.ok();
         self.check_key(key).ok()?;
         let read =
-            |installed: &_| self.read_alone(installed, &self.sought(installed, key, options, failed_commits));
+            |installed: &_| self.read_alone(installed, &self.key_read(installed, key, options, failed_commits));
         self.parts.ring.look(read)?
     }
 
@@ -121,19 +121,19 @@ impl Coordinator {
             failed_commits.push(self.parts.replica.wait_until_readable(key).await.ok());
         }
         let mut read: Vec<_> = keys.iter().map(|_| None).collect();
-        for (places, reading) in self.begin_all(&keys, &failed_commits, options, &mut read) {
-            match reading.wait_for_quorum().await {
+        for (positions, quorum_read) in self.begin_all(&keys, &failed_commits, options, &mut read) {
+            match quorum_read.wait_for_quorum().await {
                 Ok(()) => {
-                    let answers = reading.answers();
-                    for (at, place) in places.into_iter().enumerate() {
-                        read[place] = Some(reading.shown(at, &answers));
+                    let answers = quorum_read.answers();
+                    for (at, position) in positions.into_iter().enumerate() {
+                        read[position] = Some(quorum_read.shown(at, &answers));
                     }
                 }
                 Err(AttemptError::Retry | AttemptError::RingChanged(_) | AttemptError::Overdue(_)) => {}
                 // Any of several keys may be the reason: each is read by itself.
-                Err(AttemptError::Request(RequestError::Unavailable { .. })) if places.len() > 1 => {}
+                Err(AttemptError::Request(RequestError::Unavailable { .. })) if positions.len() > 1 => {}
                 Err(AttemptError::Request(error)) => {
-                    places.into_iter().for_each(|place| read[place] = Some(Err(error.clone())));
+                    positions.into_iter().for_each(|position| read[position] = Some(Err(error.clone())));
                 }
             }
         }
@@ -146,7 +146,7 @@ impl Coordinator {
     }
 
     /// Reads what is read here alone, and begins to read the others, each with those that have the same replicas, if this node is
-    /// one of them: then the others have little to send. Returns the places of the keys of each reading.
+    /// one of them: then the others have little to send. Returns the positions of the keys of each quorum read.
     fn begin_all(
         &self,
         keys: &[Bytes],
@@ -155,26 +155,26 @@ impl Coordinator {
         read: &mut [Option<Result<Object, RequestError>>],
     ) -> Vec<(Vec<usize>, Arc<QuorumRead>)> {
         let Ok(installed) = self.installed() else { return Vec::new() };
-        let mut together: BTreeMap<_, Vec<(usize, KeyRead)>> = BTreeMap::new();
+        let mut groups: BTreeMap<_, Vec<(usize, KeyRead)>> = BTreeMap::new();
         for (at, key) in keys.iter().enumerate().filter(|(_, key)| self.check_key(key).is_ok()) {
-            let sought = self.sought(&installed, key, options, failed_commits[at]);
-            if let Some(object) = self.read_alone(&installed, &sought) {
+            let key_read = self.key_read(&installed, key, options, failed_commits[at]);
+            if let Some(object) = self.read_alone(&installed, &key_read) {
                 read[at] = Some(Ok(object));
                 continue;
             }
-            let apart = if sought.failed_commits.is_some() { 0 } else { at + 1 };
-            let list = &installed.placement(sought.token).preference;
-            together.entry((list, apart)).or_default().push((at, sought));
+            let apart = if key_read.failed_commits.is_some() { 0 } else { at + 1 };
+            let list = &installed.placement(key_read.token).preference;
+            groups.entry((list, apart)).or_default().push((at, key_read));
         }
         let begin = |keys: Vec<(usize, KeyRead)>| {
-            let (places, keys) = keys.into_iter().unzip();
-            (places, QuorumRead::begin(self, installed.clone(), keys, options))
+            let (positions, keys) = keys.into_iter().unzip();
+            (positions, QuorumRead::begin(self, installed.clone(), keys, options))
         };
-        together.into_values().map(begin).collect()
+        groups.into_values().map(begin).collect()
     }
 
     /// `failed_commits`: what it was [waited](crate::replica::Replica::wait_until_readable) for.
-    fn sought(
+    fn key_read(
         &self,
         installed: &Installed,
         key: &Bytes,
@@ -199,16 +199,16 @@ impl Coordinator {
     }
 
     /// Reads a key of which this node is the one replica to be asked. `None`: it is not, or it cannot answer.
-    fn read_alone(&self, installed: &Installed, sought: &KeyRead) -> Option<Object> {
-        let failed_commits = sought.failed_commits?;
+    fn read_alone(&self, installed: &Installed, key_read: &KeyRead) -> Option<Object> {
+        let failed_commits = key_read.failed_commits?;
         let here = Here { epoch: installed.view.epoch(), failed_commits };
-        if sought.needed > 1 && !(sought.may_have_lease && self.has_lease(sought.token.slot(), here)) {
+        if key_read.needed > 1 && !(key_read.may_have_lease && self.has_lease(key_read.token.slot(), here)) {
             return None;
         }
-        let object = self.parts.replica.read(sought.token, &sought.key, sought.placement_epoch).ok()?;
+        let object = self.parts.replica.read(key_read.token, &key_read.key, key_read.placement_epoch).ok()?;
         let object = decode(object.unwrap_or_default()).ok()?;
-        let is_so = self.parts.replica.failed_commits() == failed_commits;
-        is_so.then(|| self.parts.replica.shown(&sought.key, object))
+        let is_valid = self.parts.replica.failed_commits() == failed_commits;
+        is_valid.then(|| self.parts.replica.shown(&key_read.key, object))
     }
 }
 
@@ -261,7 +261,7 @@ impl QuorumRead {
             None
         });
         let sloppy = installed.view.ring().quorums.sloppy && keys.len() == 1;
-        let reading = Arc::new(Self {
+        let quorum_read = Arc::new(Self {
             coordinator: coordinator.clone(),
             installed,
             keys,
@@ -272,12 +272,12 @@ impl QuorumRead {
             operation,
         });
         {
-            let mut state = reading.state.lock();
+            let mut state = quorum_read.state.lock();
             for _ in state.answers.len()..needed {
-                reading.ask_next(&mut state);
+                quorum_read.ask_next(&mut state);
             }
         }
-        reading
+        quorum_read
     }
 
     /// Returns once enough have answered. Where a replica has stalled, another one is asked as well.
@@ -334,15 +334,15 @@ impl QuorumRead {
         if self.keys[0].may_have_lease {
             self.coordinator.misses_lease(&peer);
         }
-        let item = |(at, sought): (usize, &KeyRead)| read::Item {
-            key: sought.key.clone(),
-            placement_epoch: sought.placement_epoch,
+        let item = |(at, key_read): (usize, &KeyRead)| read::Item {
+            key: key_read.key.clone(),
+            placement_epoch: key_read.placement_epoch,
             known: self.here.as_ref().map(|here| here[at].hash),
         };
         let read = Read { items: self.keys.iter().enumerate().map(item).collect() };
-        let placement_epoch = self.keys.iter().map(|sought| sought.placement_epoch).max().unwrap_or_default();
-        let reading = self.clone();
-        let on_reply = move |answer| reading.take(member, None, answer);
+        let placement_epoch = self.keys.iter().map(|key_read| key_read.placement_epoch).max().unwrap_or_default();
+        let quorum_read = self.clone();
+        let on_reply = move |answer| quorum_read.take(member, None, answer);
         match peer.send(Bytes::new(), placement_epoch, Operation::Read(read), on_reply) {
             Ok(()) => {
                 let is_up = peer.is_up();
@@ -379,12 +379,12 @@ impl QuorumRead {
 
     /// Asks the next reachable fallback for what it holds in the place of a member.
     fn ask_fallback(self: &Arc<Self>, state: &mut State, target: MemberIndex) {
-        let (view, sought) = (&self.installed.view, &self.keys[0]);
+        let (view, key_read) = (&self.installed.view, &self.keys[0]);
         let Some(incarnation) = view.member(target).map(|member| member.incarnation) else { return };
-        while let Some(fallback) = view.fallbacks(view.partition(sought.token)).nth(state.fallbacks) {
+        while let Some(fallback) = view.fallbacks(view.partition(key_read.token)).nth(state.fallbacks) {
             state.fallbacks += 1;
             if self.installed.me == Some(fallback) {
-                let held = self.coordinator.parts.replica.hints.read(incarnation, sought.token, &sought.key);
+                let held = self.coordinator.parts.replica.hints.read(incarnation, key_read.token, &key_read.key);
                 let Ok(object) = held else { continue };
                 state.answers.push((target, vec![found::Object { at: 0, object: object.unwrap_or_default() }]));
                 state.quorum.add_answer(target);
@@ -393,9 +393,10 @@ impl QuorumRead {
             let peer = self.coordinator.parts.peers.by_index(fallback).filter(|peer| peer.is_up());
             let hint = ReadHint { incarnation: uuid_bytes(incarnation) };
             let asked = peer.is_some_and(|peer| {
-                let reading = self.clone();
-                let on_reply = move |answer| reading.take(target, Some(fallback), answer);
-                peer.send(sought.key.clone(), sought.placement_epoch, Operation::ReadHint(hint), on_reply).is_ok()
+                let quorum_read = self.clone();
+                let on_reply = move |answer| quorum_read.take(target, Some(fallback), answer);
+                peer.send(key_read.key.clone(), key_read.placement_epoch, Operation::ReadHint(hint), on_reply)
+                    .is_ok()
             });
             if asked {
                 state.awaited += 1;
@@ -446,7 +447,7 @@ impl QuorumRead {
         Ok(self.coordinator.parts.replica.shown(&self.keys[at].key, merged))
     }
 
-    /// The same as one; whoever has less than that is sent it.
+    /// The same as one; a replica that has less than that is sent it.
     fn merged(&self, at: usize, answers: &[(MemberIndex, Vec<found::Object>)]) -> Result<Object, RequestError> {
         let here = self.here.as_ref().map(|here| here[at].value.clone()).unwrap_or_default();
         if answers.iter().all(|(_, objects)| objects.is_empty()) {
@@ -477,8 +478,8 @@ impl QuorumRead {
         Ok(merged)
     }
 
-    fn repair(&self, member: MemberIndex, sought: &KeyRead, merged: Bytes) {
-        let &KeyRead { ref key, token, placement_epoch, .. } = sought;
+    fn repair(&self, member: MemberIndex, key_read: &KeyRead, merged: Bytes) {
+        let &KeyRead { ref key, token, placement_epoch, .. } = key_read;
         let key = key.clone();
         if self.installed.me == Some(member) {
             let (replica, operation) = (self.coordinator.parts.replica.clone(), self.operation.clone());

@@ -193,11 +193,11 @@ impl Overlay {
     }
 
     fn shard(&self, key: &[u8]) -> &Mutex<Shard> {
-        &self.shards[self.place(key)]
+        &self.shards[self.shard_index(key)]
     }
 
     /// Which shard a key is in.
-    fn place(&self, key: &[u8]) -> usize {
+    fn shard_index(&self, key: &[u8]) -> usize {
         // Keys begin with 8 bytes of token (or, for hints, with 16 of a UUID and then the token), whose low bits are
         // well spread; the last token byte picks the shard.
         let at = match self.space {

@@ -47,12 +47,12 @@ impl Objects {
         let current = self.current(&shard, &key)?;
         let before = current.as_ref().map(|known| known.hash);
         let RecordChange { record, objects: incoming, result } = decide(current.map(|known| known.value))?;
-        let mut places: Vec<usize> = incoming.iter().map(|(key, _)| objects.overlay.place(key)).collect();
+        let mut places: Vec<usize> = incoming.iter().map(|(key, _)| objects.overlay.shard_index(key)).collect();
         places.sort_unstable();
         places.dedup();
         // In their order, as everybody who locks several.
         let mut shards: Vec<_> = places.iter().map(|&place| objects.overlay.shards[place].lock()).collect();
-        let at = |key: &Bytes| places.partition_point(|&place| place < objects.overlay.place(key));
+        let at = |key: &Bytes| places.partition_point(|&place| place < objects.overlay.shard_index(key));
         let mut merged = Vec::with_capacity(incoming.len());
         for (key, object) in incoming {
             let current = objects.current(&shards[at(&key)], &key)?;
