@@ -4,7 +4,7 @@
 //! memory, and a client with many such connections must not be able to do so for long.
 
 use super::Connection;
-use super::input::Reading;
+use super::input::InputState;
 use crate::clients::ClientIo;
 use std::future::Future;
 use std::io;
@@ -104,7 +104,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
 
     /// Reads on while nothing can begin, if the client seems to take no reply before it has sent all its requests.
     fn poll_read_ahead(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
-        let waits = self.input.reading == Reading::Open
+        let waits = self.input.reading == InputState::Open
             && self.session.user.is_some()
             && self.replies.output.bytes() > 0
             && self.is_held_up();
@@ -133,7 +133,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
         if self.replies.output.bytes() > 0 {
             return Some((Stall::Replies, self.replies.sent + self.input.received));
         }
-        let reads = self.input.reading == Reading::Open && !self.is_held_up();
+        let reads = self.input.reading == InputState::Open && !self.is_held_up();
         let within = reads && self.input.is_within_request();
         within.then(|| (Stall::Request(self.replies.next_number()), self.input.received))
     }

@@ -19,7 +19,7 @@ const READ_BYTES_MAX: usize = 256 << 10;
 
 /// What is still done with what a client sends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Reading {
+pub(super) enum InputState {
     Open,
     /// Nothing more is read; what was read is carried out.
     Ended,
@@ -29,7 +29,7 @@ pub(super) enum Reading {
 
 /// What a client has sent and was not carried out yet.
 pub(super) struct Input {
-    pub(super) reading: Reading,
+    pub(super) reading: InputState,
     pub(super) parser: RequestParser,
     /// What was read and not parsed.
     pub(super) unparsed: BytesMut,
@@ -45,7 +45,7 @@ pub(super) struct Input {
 impl Input {
     pub(super) fn new(limits: &Limits) -> Self {
         let (parser, unparsed, ahead) = (RequestParser::new(limits), BytesMut::new(), ReadAhead::default());
-        let (reading, read_bytes) = (Reading::Open, READ_BYTES_MIN);
+        let (reading, read_bytes) = (InputState::Open, READ_BYTES_MIN);
         Self { reading, parser, unparsed, needs_more: true, read_bytes, ahead, received: 0 }
     }
 

@@ -27,7 +27,7 @@ use crate::state::command::Command;
 use crate::state::server::Server;
 use crate::state::session::Session;
 use client_timeout::ClientTimeout;
-use input::{Input, Reading};
+use input::{Input, InputState};
 use memory::Room;
 use order::Order;
 use replies::Replies;
@@ -134,12 +134,12 @@ impl<IO: ClientIo> Connection<'_, IO> {
                 ready!(self.poll_room(cx));
                 continue;
             }
-            if self.input.reading != Reading::Open {
+            if self.input.reading != InputState::Open {
                 let done = drained && self.replies.count() == 0 && self.held_back.is_none();
                 return if done { Poll::Ready(Ok(())) } else { Poll::Pending };
             }
             if nothing_came && self.closes() {
-                self.input.reading = Reading::Ended;
+                self.input.reading = InputState::Ended;
             } else if nothing_came || self.is_held_up() {
                 // Woken by the socket, or by a command that ends.
                 return Poll::Pending;
@@ -149,7 +149,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
 
     /// Reads on, unless there are requests that have yet to be taken.
     fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.input.reading == Reading::Open && self.input.needs_more && !self.is_held_up() {
+        if self.input.reading == InputState::Open && self.input.needs_more && !self.is_held_up() {
             let read = ready!(self.input.poll_read(self.io, cx, self.order.commands == 0));
             if read.is_err() {
                 // Replies that were put off may still reach a client that has closed its half.
@@ -159,7 +159,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
             self.client.sidecar.store(self.io.is_sidecar(), Relaxed);
             if bytes == 0 {
                 self.client.leave();
-                self.input.reading = Reading::Ended;
+                self.input.reading = InputState::Ended;
             }
         }
         Poll::Ready(Ok(()))
@@ -224,7 +224,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
             // The connection ends before a command that has waited alone, and whatever was sent behind it.
             self.replies.drop_from(command.number);
             self.held_back = None;
-            self.input.reading = Reading::Closed;
+            self.input.reading = InputState::Closed;
             return;
         }
         let mut reply = command.take_reply();
@@ -262,12 +262,12 @@ impl<IO: ClientIo> Connection<'_, IO> {
     /// Notices that the server ends the connection, and that the client has left while a command waits, whatever it has sent behind.
     /// As in Redis, nothing of that begins.
     fn notice_end(&mut self) {
-        if self.input.reading == Reading::Open && self.client.is_stopped() {
-            self.input.reading = Reading::Ended;
+        if self.input.reading == InputState::Open && self.client.is_stopped() {
+            self.input.reading = InputState::Ended;
         }
         if self.order.is_exclusive && self.client.is_blocked() && self.io.is_read_closed() {
             self.client.leave();
-            self.input.reading = Reading::Closed;
+            self.input.reading = InputState::Closed;
             self.held_back = None;
         }
     }

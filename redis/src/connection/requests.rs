@@ -2,7 +2,7 @@
 
 use super::Connection;
 use super::execute::plan::plan;
-use super::input::Reading;
+use super::input::InputState;
 use crate::broker::Subscription;
 use crate::broker::events::hears_commands;
 use crate::catalogue::categories::audited;
@@ -45,7 +45,9 @@ fn chooses_caching(command: &Command) -> bool {
 impl<IO: ClientIo> Connection<'_, IO> {
     /// The next command that needs the store; requests before it that need none are answered on the way, up to the end of the turn.
     pub(super) fn next_command(&mut self, end_of_turn: u64) -> Option<Command> {
-        while self.input.reading != Reading::Closed && self.may_take() && self.replies.next_number() < end_of_turn
+        while self.input.reading != InputState::Closed
+            && self.may_take()
+            && self.replies.next_number() < end_of_turn
         {
             self.input.parser.authenticated = self.session.user.is_some();
             self.input.parser.room_bytes = self.server.memory.room_for_request(self.room.counted_bytes);
@@ -59,7 +61,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
                 Ok(Some(Request::Oversize(oversize))) => self.refuse(Reply::Error(oversize.to_string())),
                 Err(error) => {
                     self.refuse(Reply::Error(error.to_string()));
-                    self.input.reading = Reading::Closed;
+                    self.input.reading = InputState::Closed;
                 }
             }
         }
@@ -71,7 +73,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
         let Some(spec) = Spec::find(&arguments[0]) else {
             if is_http(&arguments[0]) {
                 tracing::debug!(address = %self.client.address(), "received an HTTP request on the Redis port");
-                self.input.reading = Reading::Closed;
+                self.input.reading = InputState::Closed;
             } else {
                 self.refuse(CommandError::not_served(&arguments).into());
             }
@@ -219,7 +221,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
             self.session.subscriptions.confirmed_from = command.number + 1;
         }
         if spec.id == Id::Quit {
-            self.input.reading = Reading::Closed;
+            self.input.reading = InputState::Closed;
         }
         reply
     }

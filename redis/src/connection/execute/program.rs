@@ -78,7 +78,7 @@ pub(super) async fn in_one_step(
         if sends(command) {
             continue;
         }
-        match understood(server, command).await {
+        match expand_for_peers(server, command).await {
             Ok(arguments) => {
                 let database = command.scope.database.number().into();
                 program.commands.push(messages::Command { arguments, database });
@@ -124,7 +124,7 @@ pub(super) fn are_of_one_slot(keys: &[Bytes]) -> bool {
 }
 
 /// The arguments of a command as every node of the ring understands them.
-async fn understood(server: &Server, command: &Command) -> Result<Vec<Bytes>, CommandError> {
+async fn expand_for_peers(server: &Server, command: &Command) -> Result<Vec<Bytes>, CommandError> {
     dispatch::check_level(&*server.store, command.spec)?;
     scripts::resolved(&server.scripts, &*server.store, command.spec, command.arguments.clone()).await
 }
