@@ -1,6 +1,7 @@
 //! What nodes say to each other, counted.
 
 use super::cluster::{Cluster, until};
+use crate::front::memory::patient;
 use annulus_node::config::Limits;
 use annulus_proto::v1::{GetRingRequest, InstallRingRequest, SignedRing, StatusRequest};
 use dynamo::ring::{Ring, to_json};
@@ -63,7 +64,7 @@ async fn spread_a_ring(cluster: &Cluster, nodes: usize) -> String {
 /// Writes so many keys and deletes them. Returns what was said from the deletion until no node has any of them.
 async fn delete_keys(cluster: &Cluster, nodes: usize, keys: usize) -> Traffic {
     let client = redis::Client::open(format!("redis://{}", cluster.client_address(0))).unwrap();
-    let mut client = client.get_multiplexed_async_connection().await.unwrap();
+    let mut client = patient(&client).await;
     let keys: Vec<String> = (0..keys).map(|number| format!("key:{number}")).collect();
     for key in &keys {
         redis::cmd("SET").arg(key).arg("value").exec_async(&mut client).await.unwrap();

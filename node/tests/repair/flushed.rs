@@ -2,10 +2,11 @@
 
 use super::cluster::{Cluster, until};
 use super::exact::started_with;
+use crate::front::memory::patient;
 use annulus_node::config::Limits;
 use annulus_node::storage::{Engine, ScanRange, Space};
 use redis::aio::MultiplexedConnection;
-use redis::{AsyncConnectionConfig, FromRedisValue, Pipeline, cmd, pipe};
+use redis::{FromRedisValue, Pipeline, cmd, pipe};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
@@ -20,8 +21,7 @@ fn limits() -> Limits {
 
 async fn connect(cluster: &Cluster, node: usize, database: u8) -> MultiplexedConnection {
     let client = redis::Client::open(format!("redis://{}/{database}", cluster.client_address(node))).unwrap();
-    let config = AsyncConnectionConfig::new().set_response_timeout(Some(PATIENCE));
-    client.get_multiplexed_async_connection_with_config(&config).await.unwrap()
+    patient(&client).await
 }
 
 async fn ask<T: FromRedisValue>(client: &mut MultiplexedConnection, line: &str) -> T {

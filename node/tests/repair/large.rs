@@ -2,6 +2,7 @@
 
 use super::cluster::{Cluster, until};
 use super::exact::started_with;
+use crate::front::memory::patient;
 use annulus_node::config::Limits;
 use annulus_node::replica::split_storage_key;
 use annulus_node::storage::{Engine, ScanRange, Space};
@@ -25,8 +26,7 @@ async fn started() -> Cluster {
 
 async fn client(cluster: &Cluster, node: usize) -> MultiplexedConnection {
     let client = redis::Client::open(format!("redis://{}", cluster.client_address(node))).unwrap();
-    let config = redis::AsyncConnectionConfig::new().set_response_timeout(Some(PATIENCE));
-    client.get_multiplexed_async_connection_with_config(&config).await.unwrap()
+    patient(&client).await
 }
 
 fn elements(count: usize) -> Vec<String> {

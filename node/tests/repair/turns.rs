@@ -2,16 +2,16 @@
 
 use super::cluster::Cluster;
 use super::exact::started_with;
+use crate::front::memory::patient;
 use annulus_node::config::Limits;
 use redis::aio::MultiplexedConnection;
-use redis::{AsyncConnectionConfig, FromRedisValue, RedisError, cmd, pipe};
+use redis::{FromRedisValue, RedisError, cmd, pipe};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 const NODES: usize = 3;
 const CLIENTS: usize = 50;
 const JOBS: usize = 4;
-const PATIENCE: Duration = Duration::from_secs(60);
 
 /// What a queue does whose keys have no hash tag: a job is added, taken, and done with.
 const ADD: &str = "local id = redis.call('incr', KEYS[1])
@@ -36,8 +36,7 @@ const END: &str = "if redis.call('get', KEYS[1]) ~= ARGV[1] then return redis.er
 
 async fn connect(cluster: &Cluster, node: usize) -> MultiplexedConnection {
     let client = redis::Client::open(format!("redis://{}", cluster.client_address(node))).unwrap();
-    let config = AsyncConnectionConfig::new().set_response_timeout(Some(PATIENCE));
-    client.get_multiplexed_async_connection_with_config(&config).await.unwrap()
+    patient(&client).await
 }
 
 async fn run<T: FromRedisValue>(

@@ -426,7 +426,8 @@ impl Served {
 /// A connection that waits for longer than half a second: machines that run tests are busy.
 #[allow(dead_code, reason = "servers of other protocols beside it have other clients")]
 pub async fn patient(client: &redis::Client) -> redis::aio::MultiplexedConnection {
-    let config = redis::AsyncConnectionConfig::new().set_response_timeout(Some(Duration::from_secs(60)));
+    let long = Some(Duration::from_secs(60));
+    let config = redis::AsyncConnectionConfig::new().set_connection_timeout(long).set_response_timeout(long);
     client.get_multiplexed_async_connection_with_config(&config).await.unwrap()
 }
 
