@@ -10,7 +10,7 @@
 //! was compared before counts no more.
 //!
 //! The reader is the first holder that can be reached, and the grantor the one that it would ask. One message asks for thousands of slots, and
-//! while any of them is read, one each 100 ms renews the lease. A reader that keeps writes waiting loses the slot; if it does not answer, the
+//! while any of them is read, one each 200 ms renews the lease. A reader that keeps writes waiting loses the slot; if it does not answer, the
 //! lease ends after 360 ms. A node that starts serves only after that time, and tells the operator of a new ring only then, so that no lease
 //! outlives the lists that it was granted by.
 
@@ -28,7 +28,7 @@ pub const READ_LEASE_TERM: Duration = Duration::from_millis(360);
 /// How long a reader that has not answered in time, as one with a slow disk, is granted nothing.
 const PAUSE: Duration = Duration::from_secs(1);
 /// How long after a grantor was asked it is asked again, if the reader has anything to read by its lease.
-const RENEWED_AFTER: Duration = Duration::from_millis(100);
+const RENEWED_AFTER: Duration = Duration::from_millis(200);
 /// The same after a refusal, which may be for a moment, while the lease still holds.
 const RETRIED_AFTER: Duration = Duration::from_millis(20);
 
@@ -189,7 +189,7 @@ impl ReadLeases {
         let lease = held.lease(grantor, now);
         let has_others = now < lease.until && !lease.slots.is_subset(&slots.iter().copied().collect());
         if has_others {
-            (lease.until, lease.renewal) = (now, now + READ_LEASE_TERM + RENEWED_AFTER);
+            (lease.until, lease.renewal) = (now, now + READ_LEASE_TERM + RETRIED_AFTER);
         }
         has_others
     }
@@ -364,8 +364,8 @@ mod tests {
         assert_eq!(reader.reads_alone(8, HERE, start), Alone::No);
         assert_eq!(reader.reads_alone(7, Here { failed_commits: 1, ..HERE }, start), Alone::No);
         assert_eq!(reader.reads_alone(7, Here { epoch: 2, ..HERE }, start), Alone::No);
-        assert_eq!(reader.reads_alone(7, HERE, start + ms(99)), Alone::Yes);
-        assert_eq!(reader.reads_alone(7, HERE, start + ms(100)), Alone::YesAndRenew(GRANTOR));
+        assert_eq!(reader.reads_alone(7, HERE, start + ms(199)), Alone::Yes);
+        assert_eq!(reader.reads_alone(7, HERE, start + ms(200)), Alone::YesAndRenew(GRANTOR));
         assert_eq!(reader.reads_alone(9, HERE, start + ms(299)), Alone::Yes, "it is asked for once");
         assert_eq!(reader.reads_alone(7, HERE, start + ms(300)), Alone::No);
         assert!(reader.holds_any(start + ms(299)) && !reader.holds_any(start + ms(300)));
@@ -380,9 +380,9 @@ mod tests {
         assert!(!reader.is_outdated(GRANTOR, HERE, 2, start));
         assert!(reader.is_outdated(GRANTOR, Here { epoch: 2, ..HERE }, 2, start));
         assert_eq!(reader.ask(GRANTOR, HERE, start + ms(50), vec![7, 8, 9]), [9]);
-        assert_eq!(lease(&reader, &grantor, &[7, 8, 9], start + ms(100)), id);
+        assert_eq!(lease(&reader, &grantor, &[7, 8, 9], start + ms(200)), id);
         for slot in [7, 8, 9] {
-            assert_ne!(reader.reads_alone(slot, HERE, start + ms(399)), Alone::No);
+            assert_ne!(reader.reads_alone(slot, HERE, start + ms(499)), Alone::No);
         }
     }
 
