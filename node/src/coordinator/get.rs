@@ -37,9 +37,15 @@ struct KeyRead {
     needed: usize,
     /// Whether this node may read it alone by a lease.
     may_have_lease: bool,
-    /// If this node is one, and what it has may be told: how many commits had failed when that was seen. If more have once the key is
-    /// read, what a transaction was answered to have written may have been taken back.
-    failed_commits: Option<u64>,
+    /// `None`: this node is no replica, or a transaction on the key stays undecided here.
+    own_copy: Option<Readable>,
+}
+
+/// This node's copy of a key may be shown, unless more commits have failed once it is read: these may have taken back an answered
+/// transaction.
+#[derive(Clone, Copy)]
+struct Readable {
+    failed_commits: u64,
 }
 
 /// Keys that are read at the same replicas, until the last of these has answered. Almost always it is one key.
@@ -85,10 +91,10 @@ impl Coordinator {
     }
 
     async fn try_read(&self, key: &Bytes, options: Consistency) -> Result<Object, AttemptError> {
-        let failed_commits = self.parts.replica.wait_until_readable(key).await.ok();
+        let own_copy = self.wait_for_own_copy(key).await;
         self.check_key(key)?;
         let installed = self.installed()?;
-        let key_read = self.key_read(&installed, key, options, failed_commits);
+        let key_read = self.key_read(&installed, key, options, own_copy);
         if let Some(object) = self.read_alone(&installed, &key_read) {
             return Ok(object);
         }
@@ -99,10 +105,9 @@ impl Coordinator {
 
     /// Reads a key alone, if there is nothing to wait for.
     pub(super) fn read_now(&self, key: &Bytes, options: Consistency) -> Option<Object> {
-        let failed_commits = self.parts.replica.wait_until_readable(key).now_or_never()?.ok();
+        let own_copy = self.wait_for_own_copy(key).now_or_never()?;
         self.check_key(key).ok()?;
-        let read =
-            |installed: &_| self.read_alone(installed, &self.key_read(installed, key, options, failed_commits));
+        let read = |installed: &_| self.read_alone(installed, &self.key_read(installed, key, options, own_copy));
         self.parts.ring.look(read)?
     }
 
@@ -116,12 +121,12 @@ impl Coordinator {
             // Most are alone, and need nothing that puts several together.
             return vec![self.read(key.clone(), options).await];
         }
-        let mut failed_commits = Vec::with_capacity(keys.len());
+        let mut own_copies = Vec::with_capacity(keys.len());
         for key in &keys {
-            failed_commits.push(self.parts.replica.wait_until_readable(key).await.ok());
+            own_copies.push(self.wait_for_own_copy(key).await);
         }
         let mut read: Vec<_> = keys.iter().map(|_| None).collect();
-        for (positions, quorum_read) in self.begin_all(&keys, &failed_commits, options, &mut read) {
+        for (positions, quorum_read) in self.begin_all(&keys, &own_copies, options, &mut read) {
             match quorum_read.wait_for_quorum().await {
                 Ok(()) => {
                     let answers = quorum_read.answers();
@@ -150,19 +155,19 @@ impl Coordinator {
     fn begin_all(
         &self,
         keys: &[Bytes],
-        failed_commits: &[Option<u64>],
+        own_copies: &[Option<Readable>],
         options: Consistency,
         read: &mut [Option<Result<Object, RequestError>>],
     ) -> Vec<(Vec<usize>, Arc<QuorumRead>)> {
         let Ok(installed) = self.installed() else { return Vec::new() };
         let mut groups: BTreeMap<_, Vec<(usize, KeyRead)>> = BTreeMap::new();
         for (at, key) in keys.iter().enumerate().filter(|(_, key)| self.check_key(key).is_ok()) {
-            let key_read = self.key_read(&installed, key, options, failed_commits[at]);
+            let key_read = self.key_read(&installed, key, options, own_copies[at]);
             if let Some(object) = self.read_alone(&installed, &key_read) {
                 read[at] = Some(Ok(object));
                 continue;
             }
-            let apart = if key_read.failed_commits.is_some() { 0 } else { at + 1 };
+            let apart = if key_read.own_copy.is_some() { 0 } else { at + 1 };
             let list = &installed.placement(key_read.token).preference;
             groups.entry((list, apart)).or_default().push((at, key_read));
         }
@@ -173,34 +178,39 @@ impl Coordinator {
         groups.into_values().map(begin).collect()
     }
 
-    /// `failed_commits`: what it was [waited](crate::replica::Replica::wait_until_readable) for.
+    /// Waits for an undecided transaction on the key, if there is one.
+    async fn wait_for_own_copy(&self, key: &Bytes) -> Option<Readable> {
+        let failed_commits = self.parts.replica.wait_until_readable(key).await.ok()?;
+        Some(Readable { failed_commits })
+    }
+
     fn key_read(
         &self,
         installed: &Installed,
         key: &Bytes,
         options: Consistency,
-        failed_commits: Option<u64>,
+        own_copy: Option<Readable>,
     ) -> KeyRead {
         let token = installed.view.token(key);
         let placement = installed.placement(token);
         let list = &placement.preference;
         let needed = replicas(installed, list, options).clamp(1, list.len());
-        let failed_commits = failed_commits.filter(|_| installed.me.is_some_and(|me| list.contains(&me)));
+        let own_copy = own_copy.filter(|_| installed.me.is_some_and(|me| list.contains(&me)));
         // Clients that say how many are to be asked, or trust no clock, have them asked.
-        let may_be_alone = failed_commits.is_some() && options.read.is_none() && !options.strict;
+        let may_be_alone = own_copy.is_some() && options.read.is_none() && !options.strict;
         KeyRead {
             key: key.clone(),
             token,
             placement_epoch: placement.epoch,
             needed,
             may_have_lease: may_be_alone && self.may_have_lease(installed, list, needed),
-            failed_commits,
+            own_copy,
         }
     }
 
     /// Reads a key of which this node is the one replica to be asked. `None`: it is not, or it cannot answer.
     fn read_alone(&self, installed: &Installed, key_read: &KeyRead) -> Option<Object> {
-        let failed_commits = key_read.failed_commits?;
+        let Readable { failed_commits } = key_read.own_copy?;
         let here = Here { epoch: installed.view.epoch(), failed_commits };
         if key_read.needed > 1 && !(key_read.may_have_lease && self.has_lease(key_read.token.slot(), here)) {
             return None;
@@ -208,7 +218,7 @@ impl Coordinator {
         let object = self.parts.replica.read(key_read.token, &key_read.key, key_read.placement_epoch).ok()?;
         let object = decode(object.unwrap_or_default()).ok()?;
         let is_valid = self.parts.replica.failed_commits() == failed_commits;
-        is_valid.then(|| self.parts.replica.shown(&key_read.key, object))
+        is_valid.then(|| self.parts.replica.without_flushed(&key_read.key, object))
     }
 }
 
@@ -221,7 +231,7 @@ impl QuorumRead {
     ) -> Arc<Self> {
         // Before anything is read.
         let operation = coordinator.parts.replica.begin_operation();
-        let KeyRead { token, needed, failed_commits, .. } = keys[0];
+        let KeyRead { token, needed, own_copy, .. } = keys[0];
         let list = &installed.placement(token).preference;
         let mut state = State {
             quorum: ReadQuorum::new(list, needed),
@@ -235,7 +245,7 @@ impl QuorumRead {
             newer: None,
             client: None,
         };
-        let here = installed.me.zip(failed_commits).and_then(|(me, failed_commits)| {
+        let here = installed.me.zip(own_copy).and_then(|(me, Readable { failed_commits })| {
             let known = |KeyRead { key, token, placement_epoch, .. }: &KeyRead| {
                 let known = coordinator.parts.replica.read_hashed(*token, key, *placement_epoch);
                 known.map(Option::unwrap_or_default)
@@ -444,7 +454,7 @@ impl QuorumRead {
     /// What the answers say of one of the keys, as it is shown.
     fn shown(&self, at: usize, answers: &[(MemberIndex, Vec<found::Object>)]) -> Result<Object, RequestError> {
         let merged = self.merged(at, answers)?;
-        Ok(self.coordinator.parts.replica.shown(&self.keys[at].key, merged))
+        Ok(self.coordinator.parts.replica.without_flushed(&self.keys[at].key, merged))
     }
 
     /// The same as one; a replica that has less than that is sent it.

@@ -28,7 +28,7 @@ pub async fn call_blocked_clients(coordinator: Coordinator) {
             } else {
                 let Ok(known) = replica.own_copy(&awaited.key) else { continue };
                 let Ok(object) = Object::decode(known.item.object) else { continue };
-                let object = replica.shown(&awaited.key, object);
+                let object = replica.without_flushed(&awaited.key, object);
                 (available_items(&object, &awaited.what, now_ms), known.hash)
             };
             for (node, number) in replica.lines.call(&awaited, things, held, now_ms) {

@@ -1,8 +1,8 @@
 //! Carrying out reads and writes on the replicas of a key.
 //!
 //! Any node takes any request. A write is coordinated by a replica of the key: this node if it is one, else the first
-//! replica that can be reached (`forward`). A read asks others until r replicas have answered, this one included (`get`). What reads and
-//! writes in one step, such as INCR, goes to the leader of the key's hash slot (`slot`).
+//! replica that can be reached (`forward`). A read asks others until r replicas have answered, this one included (`get`), unless this
+//! node has a lease (`read_leases`). What reads and writes in one step, such as INCR, goes to the leader of the key's hash slot (`slot`).
 
 mod attempt;
 mod figures;
@@ -212,7 +212,7 @@ impl KeyValue for Coordinator {
     ) -> Result<ScanPage, RequestError> {
         let mut page = self.in_time(self.scan_partition(partition, after, items_max)).await?;
         for (key, object) in &mut page.items {
-            *object = self.parts.replica.shown(key, std::mem::take(object));
+            *object = self.parts.replica.without_flushed(key, std::mem::take(object));
         }
         Ok(page)
     }

@@ -11,7 +11,7 @@ use super::replicate::Replication;
 use super::slot::Transaction;
 use super::{Causality, Consistency, Coordinator, RequestError, Write, Written};
 use crate::fault_injection;
-use crate::replica::{Coordinated, ReplicaError};
+use crate::replica::{Coordinated, ReplicaError, Transactions};
 use crate::ring_state::Installed;
 use annulus_proto::v1::{Coordinate, coordinate, request::Operation};
 use bytes::Bytes;
@@ -108,26 +108,27 @@ impl Coordinator {
         let token = installed.view.token(key);
         let placement_epoch = installed.view.placement_epoch(token);
         let replica = &self.parts.replica;
-        let failed_commits_before = match write.causality {
-            Causality::Overwrite if despite_transactions => None,
+        let transactions = match write.causality {
+            Causality::Overwrite if despite_transactions => Transactions::Ignored,
             // What a transaction has written, or may have, is replaced by another one.
             Causality::Overwrite => {
                 let failed_commits = replica.after_failures().await;
                 if replica.is_written_by_undecided(token, key) {
                     return Ok(None);
                 }
-                Some(failed_commits)
+                Transactions::Refuse { failed_commits }
             }
             // It waits for an undecided batch only for a while, and then becomes a sibling: too few holders may be there to decide.
             Causality::Context(_) => {
                 let _ = replica.wait_until_readable(key).await;
-                None
+                Transactions::Ignored
             }
         };
+        // No tombstone is removed until this operation has ended: a copy on its way could bring the key back.
         let (operation, failed_commits) = (replica.begin_operation(), replica.failed_commits());
         // It waits only if the commit queue is full.
         let coordinated = self.in_time(async {
-            match replica.coordinate(token, key, write, placement_epoch, failed_commits_before, span).await {
+            match replica.coordinate(token, key, write, placement_epoch, transactions, span).await {
                 Err(ReplicaError::OfTransactions) => Ok(None),
                 Err(ReplicaError::Undecided) => Err(AttemptError::Retry),
                 coordinated => Ok::<_, AttemptError>(Some(coordinated?)),

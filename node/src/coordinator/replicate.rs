@@ -61,14 +61,14 @@ struct State {
 enum Arrival {
     /// The member has the object durably, and has granted read leases to these.
     Stored { member: MemberIndex, readers: Vec<NodeId> },
-    /// These are revoked.
-    Released(MemberIndex),
+    /// The member has revoked them.
+    LeasesRevoked(MemberIndex),
     /// The fallback has a hint for the target durably.
     HintStored { target: MemberIndex, fallback: MemberIndex },
     /// It has none.
     HintFailed { target: MemberIndex },
-    /// This node has done what it can for a member that no fallback stands in for.
-    Kept,
+    /// Work has ended that gives the quorum nothing, such as keeping a hint for a member that no fallback stands in for.
+    NothingToCount,
     /// The lists are others in a ring of this epoch, which the member has.
     RingChanged { member: MemberIndex, epoch: u64 },
     /// That ring is here, or does not come.
@@ -166,14 +166,14 @@ impl Replication {
                     state.quorum.add_result(other, Outcome::Stored);
                 }
                 if !fault_injection::is("readers-ignored") {
-                    self.bind(&mut state, member, &readers);
+                    self.require_readers(&mut state, member, &readers);
                 }
                 state.quorum.add_result(member, Outcome::Stored);
                 if state.quorum.is_bound(member) {
-                    self.release(&mut state, member);
+                    self.revoke_leases_if_slow(&mut state, member);
                 }
             }
-            Arrival::Released(member) => state.quorum.release(member),
+            Arrival::LeasesRevoked(member) => state.quorum.release(member),
             Arrival::HintStored { target, fallback } => {
                 state.quorum.add_result(target, Outcome::StoredByFallback(fallback));
             }
@@ -181,7 +181,7 @@ impl Replication {
                 state.covered.retain(|member| *member != target);
                 self.cover(&mut state, target);
             }
-            Arrival::Kept => {}
+            Arrival::NothingToCount => {}
             Arrival::Failed { member, why } => self.failed(&mut state, member, why),
             Arrival::Lost(member) => {
                 let first = state.failures.iter().all(|(failed, _)| *failed != member);
@@ -206,7 +206,7 @@ impl Replication {
     }
 
     /// The copy of a member counts only with those of readers. This node has what it writes, if it is one.
-    fn bind(&self, state: &mut State, member: MemberIndex, readers: &[NodeId]) {
+    fn require_readers(&self, state: &mut State, member: MemberIndex, readers: &[NodeId]) {
         let State { installed, quorum, .. } = state;
         for &reader in readers.iter().filter(|&&reader| reader != self.coordinator.parts.ring.node_id()) {
             let is_reader = |index: &MemberIndex| {
@@ -217,7 +217,7 @@ impl Replication {
     }
 
     /// Has a member revoke its read leases if readers keep the write waiting.
-    fn release(self: &Arc<Self>, state: &mut State, member: MemberIndex) {
+    fn revoke_leases_if_slow(self: &Arc<Self>, state: &mut State, member: MemberIndex) {
         let (replication, parts) = (self.clone(), self.coordinator.parts.clone());
         let (is_here, peer) = (state.installed.me == Some(member), parts.peers.by_index(member));
         self.spawn(state, async move {
@@ -227,7 +227,7 @@ impl Replication {
                 let waits = {
                     let quorum = &replication.state.lock().quorum;
                     if !quorum.is_bound(member) {
-                        return Arrival::Kept;
+                        return Arrival::NothingToCount;
                     }
                     // Hints may have been enough, and then the reader is away.
                     quorum.waits_for_readers() || quorum.progress() == Progress::Done
@@ -238,16 +238,16 @@ impl Replication {
                 }
                 if is_here {
                     replication.coordinator.revoke_leases(replication.token.slot(), None).await;
-                    return Arrival::Released(member);
+                    return Arrival::LeasesRevoked(member);
                 }
-                let Some(peer) = &peer else { return Arrival::Kept };
+                let Some(peer) = &peer else { return Arrival::NothingToCount };
                 let revoked =
                     peer.request(replication.key.clone(), 0, Operation::RevokeLeases(RevokeLeases {})).await;
                 if matches!(revoked, Ok(reply::Result::Stored(_))) {
-                    return Arrival::Released(member);
+                    return Arrival::LeasesRevoked(member);
                 }
             }
-            Arrival::Kept
+            Arrival::NothingToCount
         });
     }
 
@@ -396,7 +396,7 @@ impl Replication {
                 (true, Some(fallback)) => Arrival::HintStored { target, fallback },
                 (false, Some(_)) => Arrival::HintFailed { target },
                 // Counted as failed already; the hint is for later.
-                (_, None) => Arrival::Kept,
+                (_, None) => Arrival::NothingToCount,
             }
         });
     }

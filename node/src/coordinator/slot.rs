@@ -5,7 +5,7 @@
 //! together, as a [batch]: one transaction after the other in memory, and what they write is decided as one. The [leader] asks the
 //! other [holders] for that, and what it leaves [undecided] is decided by them. The protocol is `CASPaxos`, see `dynamo::transaction`.
 //!
-//! Clients are answered once a quorum has accepted the batch. They do not wait until it is merged into the data: a holder that accepts a
+//! Clients are answered once a quorum has accepted the batch. They do not wait until the merged objects are durable: a holder that accepts a
 //! batch has synced it, in the record of the slot (`replica/transaction.rs`).
 
 mod batch;
@@ -31,7 +31,7 @@ use dynamo::hlc::Span;
 use dynamo::object::Change;
 use dynamo::preference::MemberIndex;
 use dynamo::token::{SLOTS, slot};
-use leader::Lease;
+use leader::Leadership;
 use parking_lot::Mutex;
 use std::collections::{HashSet, VecDeque};
 use std::fmt::Display;
@@ -85,7 +85,7 @@ pub struct Slots(Vec<Slot>);
 struct Slot {
     waiting: Mutex<VecDeque<QueuedTransaction>>,
     /// Locked while a batch runs.
-    lease: tokio::sync::Mutex<Lease>,
+    leadership: tokio::sync::Mutex<Leadership>,
 }
 
 impl Default for Slots {
@@ -247,7 +247,7 @@ impl Coordinator {
     /// Runs one batch of the transactions that wait for a slot, and answers them. A ballot that is lost is followed by a higher one, until
     /// the time of the batch is up.
     async fn lead(&self, slot: u16) {
-        let mut lease = self.slot(slot).lease.lock().await;
+        let mut leadership = self.slot(slot).leadership.lock().await;
         let requests = self.slot(slot).take_batch();
         if requests.is_empty() {
             return;
@@ -261,7 +261,7 @@ impl Coordinator {
                 Ok(None) => break AttemptError::Retry,
                 Err(error) => break error.into(),
             };
-            let error = match self.run_batch(&placement, &mut lease, &mut batch).await {
+            let error = match self.run_batch(&placement, &mut leadership, &mut batch).await {
                 Ok(replies) => return self.answer(slot, batch, replies),
                 Err(error) => error,
             };

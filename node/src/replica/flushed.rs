@@ -170,7 +170,7 @@ impl Replica {
 
     /// An object as it is shown: without what is gone.
     #[must_use]
-    pub fn shown(&self, key: &[u8], object: Object) -> Object {
+    pub fn without_flushed(&self, key: &[u8], object: Object) -> Object {
         match self.flushed.of(key) {
             until if until > Hlc::default() => object.flushed(until),
             _ => object,

@@ -37,7 +37,7 @@ pub use objects::{Hashed, Objects, Overlay, RecordChange};
 pub use read_leases::{Alone, Here, NodeId, READ_LEASE_TERM, ReadLeases};
 pub use storage_key::{split_storage_key, storage_key, token_and_key};
 pub(crate) use transaction::slot_token;
-pub use update::Coordinated;
+pub use update::{Coordinated, Transactions};
 
 use crate::config::Limits;
 use crate::fault_injection;

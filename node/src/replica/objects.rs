@@ -308,7 +308,7 @@ impl Objects {
     /// nothing changed and what is here is durable; else it resolves once the value is durable, which may be lost until then.
     ///
     /// `decide` runs under the lock of the key's shard; whatever it checks (such as the ring's epoch) holds for the
-    /// write's place in the queue.
+    /// write's place in the queue. [`Self::update_with`] in `objects/record.rs` queues it.
     ///
     /// # Errors
     /// Those of the engine and of `decide`; nothing was changed.

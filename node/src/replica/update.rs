@@ -26,6 +26,18 @@ pub struct Coordinated {
     pub existed: bool,
 }
 
+/// What a plain write does if transactions have written its key.
+#[derive(Clone, Copy, Debug)]
+pub enum Transactions {
+    /// It is stored all the same.
+    Ignored,
+    /// It is refused.
+    Refuse {
+        /// Their number when the caller saw that no undecided batch writes the key. If more have failed since, that is not known any more.
+        failed_commits: u64,
+    },
+}
+
 impl Replica {
     /// Merges another replica's object into what is here. `None`: there was nothing new in it.
     ///
@@ -115,8 +127,6 @@ impl Replica {
     /// Coordinates a client's write as a replica: discards what it replaces, gives it a dot, queues the result. The [`Submitted`]
     /// resolves when this node's own copy is durable.
     ///
-    /// `failed_commits_before`: their number when the caller saw that [no undecided batch](Replica::wait_until_readable) writes the key. The
-    /// write is refused if a transaction has written the key, or if more commits have failed since. `None`: it is written in any case.
     /// `span`: which timestamps it may get.
     ///
     /// # Errors
@@ -127,21 +137,26 @@ impl Replica {
         key: &[u8],
         write: &Write,
         placement_epoch: u64,
-        failed_commits_before: Option<u64>,
+        transactions: Transactions,
         span: Span,
     ) -> Result<(Coordinated, Submitted), ReplicaError> {
         let reservation = self.committer().reserve(write_bytes(key, write)).await?;
         // What is written in spite of an undecided batch is to stay, even if that batch is decided later.
-        let undecided = if failed_commits_before.is_none() { self.undecided_timestamp(token, key)? } else { None };
+        let undecided = match transactions {
+            Transactions::Ignored => self.undecided_timestamp(token, key)?,
+            Transactions::Refuse { .. } => None,
+        };
         let (written, durable) = self.objects.update(storage_key(token, key), reservation, |current| {
             self.admit(token, placement_epoch)?;
             let current_len = current.as_ref().map_or(0, Bytes::len);
             let before = current.map(Object::decode).transpose()?;
-            if failed_commits_before.is_some() && before.as_ref().is_some_and(Object::is_of_transactions) {
-                return Err(ReplicaError::OfTransactions);
-            }
-            if failed_commits_before.is_some_and(|failed_commits| failed_commits != self.failed_commits()) {
-                return Err(ReplicaError::Undecided);
+            if let Transactions::Refuse { failed_commits } = transactions {
+                if before.as_ref().is_some_and(Object::is_of_transactions) {
+                    return Err(ReplicaError::OfTransactions);
+                }
+                if failed_commits != self.failed_commits() {
+                    return Err(ReplicaError::Undecided);
+                }
             }
             let result = self.replace(token, key, before.as_ref(), undecided, write, span)?;
             let weight = before.as_ref().map(|object| Weight::of(key, object, current_len)).unwrap_or_default();

@@ -27,7 +27,7 @@ pub(super) struct Running<'a> {
     /// Those that begin now, GETs first.
     begun: VecDeque<Batch>,
     /// Most clients wait for an answer before they ask again. So one that is alone is polled with the connection's own waker; those
-    /// of a pipeline that join it have a task each.
+    /// of a pipeline that join it share a set of futures, which wakes each by itself.
     alone: Option<BoxFuture<'a, Batch>>,
     others: FuturesUnordered<BoxFuture<'a, Batch>>,
 }

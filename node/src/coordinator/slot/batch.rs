@@ -5,7 +5,7 @@
 
 use super::copies::{Copies, is_content_addressed};
 use super::holders::SlotPlacement;
-use super::leader::{Leader, Lease};
+use super::leader::{Leader, Leadership};
 use super::{Body, QueuedTransaction, uncertain};
 use crate::coordinator::Coordinator;
 use crate::coordinator::attempt::{AttemptError, BallotError};
@@ -79,10 +79,10 @@ impl Coordinator {
     pub(super) async fn run_batch(
         &self,
         placement: &SlotPlacement,
-        lease: &mut Lease,
+        leadership: &mut Leadership,
         batch: &mut Batch,
     ) -> Result<Vec<Reply>, BallotError> {
-        let mut leader = Leader::begin(self, placement, lease, batch.proposed.is_some()).await?;
+        let mut leader = Leader::begin(self, placement, leadership, batch.proposed.is_some()).await?;
         // An earlier ballot was lost after it had proposed this batch. The objects tell whether it was decided.
         if let Some(proposed) = &batch.proposed {
             let objects = leader.read(proposed.written.keys().cloned().collect()).await?;
@@ -91,7 +91,7 @@ impl Coordinator {
                 if proposed.needs_more_than_quorum {
                     return Err(uncertain("too few replicas have answered").into());
                 }
-                leader.keep_lease();
+                leader.keep_ballot();
                 return Ok(proposed.replies);
             }
             // It did not take place, and will not.
@@ -101,20 +101,11 @@ impl Coordinator {
         }
         let flushes = self.parts.replica.flushes();
         let replicas = leader.replicas_above_quorum(batch.requests[0].transaction.replicas);
-        let mut run = Run::new(self.parts.replica.clone(), ReadFrom::Quorum);
-        if !batch.reads_first && replicas.is_none() && leader.may_use_own_copies() {
-            match self.run_all(&mut leader, batch, ReadFrom::OwnCopies).await {
-                Err(BallotError::Differs) => {}
-                ran => run = ran?,
-            }
-        }
-        // The batch has not run yet, or has only read: without a proposal no holder compares its copies, so a quorum is asked.
-        if run.written.is_empty() {
-            run = self.run_all(&mut leader, batch, ReadFrom::Quorum).await?;
-        }
-        let Run { copies, own_hashes, written, newest, replies, .. } = run;
+        let may_use_own_copies = !batch.reads_first && replicas.is_none() && leader.may_use_own_copies();
+        let Run { copies, own_hashes, written, newest, replies, .. } =
+            self.compute(&mut leader, batch, may_use_own_copies).await?;
         if written.is_empty() {
-            leader.keep_lease();
+            leader.keep_ballot();
             return Ok(replies);
         }
         // The clock passes these writes, so that a FLUSHDB that arrives from now on is later than they are.
@@ -135,6 +126,24 @@ impl Coordinator {
         }
         decided?;
         Ok(batch.proposed.take().map(|proposed| proposed.replies).unwrap_or_default())
+    }
+
+    /// Runs a batch over this node's own copies if that may do, and else over those of a quorum.
+    async fn compute(
+        &self,
+        leader: &mut Leader<'_>,
+        batch: &Batch,
+        may_use_own_copies: bool,
+    ) -> Result<Run, BallotError> {
+        if may_use_own_copies {
+            match self.run_all(leader, batch, ReadFrom::OwnCopies).await {
+                // Without a proposal, no holder would compare its copies.
+                Ok(run) if run.written.is_empty() => {}
+                Err(BallotError::Differs) => {}
+                ran => return ran,
+            }
+        }
+        self.run_all(leader, batch, ReadFrom::Quorum).await
     }
 
     /// Runs transactions one after the other, each over what those before it have left.
@@ -210,6 +219,7 @@ impl Coordinator {
         }
     }
 
+    /// What each kind of change does to an object is in `dynamo::object::change`.
     fn run_change(
         &self,
         run: &mut Run,

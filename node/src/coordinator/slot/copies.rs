@@ -41,7 +41,7 @@ impl Copies {
     /// Adds what was read, as it is shown.
     pub(super) fn add(&self, objects: Vec<(Bytes, Object)>) {
         let shown = objects.into_iter().map(|(key, object)| {
-            let object = self.replica.shown(&key, object);
+            let object = self.replica.without_flushed(&key, object);
             (key, object)
         });
         self.objects.lock().extend(shown);

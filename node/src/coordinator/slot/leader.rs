@@ -23,11 +23,11 @@ use tokio::time::Instant;
 /// How long after other holders have answered it a leader relies on being the only one. After a longer pause it reads first: had it
 /// proposed something by then, it could have been about something that others have changed. No more than that hangs on the time: others
 /// refuse whatever they have promised to a higher ballot.
-const LEASE: Duration = Duration::from_millis(200);
+const OWN_COPIES_FOR: Duration = Duration::from_millis(200);
 
 /// What a leader keeps between two batches.
 #[derive(Default)]
-pub(super) struct Lease {
+pub(super) struct Leadership {
     /// Its ballot. `None`: it has to take over.
     pub(super) proposer: Option<Box<Proposer>>,
     /// When the other holders last accepted something in it.
@@ -38,11 +38,11 @@ pub(super) struct Lease {
     highest: BallotNumber,
 }
 
-/// This node as the leader of a slot. Unless it is [kept](Leader::keep_lease), its ballot has ended.
+/// This node as the leader of a slot. Unless it is [kept](Leader::keep_ballot), its ballot has ended.
 pub(super) struct Leader<'a> {
     coordinator: &'a Coordinator,
     placement: &'a SlotPlacement,
-    lease: &'a mut Lease,
+    leadership: &'a mut Leadership,
     proposer: Box<Proposer>,
 }
 
@@ -51,36 +51,36 @@ impl<'a> Leader<'a> {
     pub(super) async fn begin(
         coordinator: &'a Coordinator,
         placement: &'a SlotPlacement,
-        lease: &'a mut Lease,
+        leadership: &'a mut Leadership,
         settles: bool,
     ) -> Result<Self, BallotError> {
         let replica = &coordinator.parts.replica;
         let failed_commits = replica.after_failures().await;
         let promised = replica.promised(placement.slot)?;
-        if let Some(proposer) = lease.proposer.take()
+        if let Some(proposer) = leadership.proposer.take()
             && *proposer.lists() == placement.lists()
-            && lease.failed_commits == failed_commits
+            && leadership.failed_commits == failed_commits
             // Else another leader has taken over, and what is proposed in this ballot is lost.
             && promised <= proposer.ballot()
         {
-            return Ok(Self { coordinator, placement, lease, proposer });
+            return Ok(Self { coordinator, placement, leadership, proposer });
         }
-        lease.failed_commits = failed_commits;
-        lease.highest = BallotNumber::above(lease.highest.max(promised), replica.transaction_actor());
-        let proposer = Box::new(Proposer::take_over(placement.lists(), lease.highest, settles));
-        let mut leader = Self { coordinator, placement, lease, proposer };
+        leadership.failed_commits = failed_commits;
+        leadership.highest = BallotNumber::above(leadership.highest.max(promised), replica.transaction_actor());
+        let proposer = Box::new(Proposer::take_over(placement.lists(), leadership.highest, settles));
+        let mut leader = Self { coordinator, placement, leadership, proposer };
         match leader.ask().await? {
             Step::TookOver => {}
             Step::Decided(batch, items) => leader.apply(batch, items).await?,
             _ => return Err(unexpected_step()),
         }
-        leader.lease.accepted_at = Some(Instant::now());
+        leader.leadership.accepted_at = Some(Instant::now());
         Ok(leader)
     }
 
     /// Keeps the ballot for the next batch.
-    pub(super) fn keep_lease(self) {
-        (self.lease.proposer, self.lease.accepted_at) = (Some(self.proposer), Some(Instant::now()));
+    pub(super) fn keep_ballot(self) {
+        (self.leadership.proposer, self.leadership.accepted_at) = (Some(self.proposer), Some(Instant::now()));
     }
 
     /// The actor of all that is written in the ballot.
@@ -91,8 +91,9 @@ impl<'a> Leader<'a> {
     /// Whether a batch may be computed from what this node has. Nodes of level 1 cannot answer such proposals.
     pub(super) fn may_use_own_copies(&self) -> bool {
         let is_understood = self.placement.installed.view.ring().level > LEVEL_FIRST;
-        let has_lease = self.lease.accepted_at.is_some_and(|accepted_at| accepted_at.elapsed() < LEASE);
-        is_understood && has_lease && self.proposer.lists().allows_own_copies()
+        let is_recent =
+            self.leadership.accepted_at.is_some_and(|accepted_at| accepted_at.elapsed() < OWN_COPIES_FOR);
+        is_understood && is_recent && self.proposer.lists().allows_own_copies()
     }
 
     /// How many replicas must have a batch, if so many are wanted and no batch has to be at as many in any case.
@@ -127,7 +128,7 @@ impl<'a> Leader<'a> {
         // What the batch before wrote, for holders that have not accepted it.
         let before = self.proposer.keys_before().iter().map(|key| Ok(replica.own_copy(key)?.item));
         let before = before.collect::<Result<Vec<_>, ReplicaError>>()?;
-        if replica.failed_commits() != self.lease.failed_commits {
+        if replica.failed_commits() != self.leadership.failed_commits {
             // It may not be part of what was read just now.
             return Err(BallotError::Overtaken);
         }
@@ -138,13 +139,13 @@ impl<'a> Leader<'a> {
         let Step::Decided(batch, items) = self.ask().await? else { return Err(unexpected_step()) };
         // Else what this node has is no base for another batch.
         if self.apply(batch, items).await.is_ok() {
-            self.keep_lease();
+            self.keep_ballot();
         }
         Ok(())
     }
 
     async fn ask(&mut self) -> Result<Step, BallotError> {
-        self.coordinator.ask_holders(self.placement, &mut self.lease.highest, &mut self.proposer).await
+        self.coordinator.ask_holders(self.placement, &mut self.leadership.highest, &mut self.proposer).await
     }
 
     /// Applies a batch that is decided, and has the other holders do so. An error: that has failed here.

@@ -22,7 +22,7 @@ impl Coordinator {
         let is_done = || self.parts.replica.is_decided_since(slot, placement_epoch);
         let mut overtaken = 0;
         while !is_done()? {
-            let mut lease = self.slot(slot).lease.lock().await;
+            let mut leadership = self.slot(slot).leadership.lock().await;
             // The batch before may have done it.
             if is_done()? {
                 break;
@@ -32,14 +32,14 @@ impl Coordinator {
                 self.slot_placement(slot, false)?.filter(|placement| placement.placement_epoch == placement_epoch);
             let placement = placement.ok_or(AttemptError::Retry)?;
             // Taking over does it.
-            lease.proposer = None;
-            match Leader::begin(self, &placement, &mut lease, true).await {
+            leadership.proposer = None;
+            match Leader::begin(self, &placement, &mut leadership, true).await {
                 Ok(leader) => {
-                    leader.keep_lease();
+                    leader.keep_ballot();
                     return Ok(());
                 }
                 Err(BallotError::Overtaken | BallotError::Differs) => {
-                    drop(lease);
+                    drop(leadership);
                     overtaken += 1;
                     pause_after(overtaken).await;
                 }

@@ -3,6 +3,7 @@
 use super::late::with_peers;
 use super::{Holder, NOW_MS, TIMEOUT, ballot, ballot_number, is_stored, value, with_value};
 use crate::net;
+use crate::replica::Transactions;
 use annulus_redis::store::{Causality, Consistency, KeyValue, RequestError, Write, Written};
 use bytes::Bytes;
 use dynamo::hlc::{Hlc, Span};
@@ -70,8 +71,11 @@ async fn it_does_not_miss_what_is_taken_back_meanwhile() {
 async fn it_stays_if_what_was_undecided_is_decided_later() {
     let (holder, key, decided) = with_accepted(30_000).await;
     let (token, epoch) = (holder.view.token(key.as_bytes()), holder.view.epoch());
-    let written =
-        holder.parts.replica.coordinate(token, key.as_bytes(), &new_value(), epoch, None, Span::default()).await;
+    let written = holder
+        .parts
+        .replica
+        .coordinate(token, key.as_bytes(), &new_value(), epoch, Transactions::Ignored, Span::default())
+        .await;
     written.unwrap().1.await.unwrap();
     assert!(is_stored(&holder.ask(ballot(key, &decided)).await));
     assert_eq!(read(&holder, key).await, "new");
@@ -83,6 +87,10 @@ async fn it_goes_on_beside_a_proposal_that_holds_nothing_of_the_key() {
     let holder = Holder::start(net::tcp_connector()).await;
     holder.accept_object(&["a"], 1, Bytes::new()).await;
     let (token, epoch) = (holder.view.token(b"a"), holder.view.epoch());
-    let written = holder.parts.replica.coordinate(token, b"a", &new_value(), epoch, None, Span::default()).await;
+    let written = holder
+        .parts
+        .replica
+        .coordinate(token, b"a", &new_value(), epoch, Transactions::Ignored, Span::default())
+        .await;
     written.unwrap().1.await.unwrap();
 }
