@@ -187,9 +187,10 @@ impl ReadLeases {
     pub fn gives_up_others(&self, grantor: NodeId, slots: &[u16], now: Instant) -> bool {
         let mut held = self.held.lock();
         let lease = held.lease(grantor, now);
-        let has_others = now < lease.until && !lease.slots.is_subset(&slots.iter().copied().collect());
+        let is_heeded = now < lease.until + (READ_LEASE_TERM - RELIED_ON);
+        let has_others = is_heeded && !lease.slots.is_subset(&slots.iter().copied().collect());
         if has_others {
-            (lease.until, lease.renewal) = (now, now + READ_LEASE_TERM + RETRIED_AFTER);
+            (lease.slots, lease.renewal) = (SlotSet::default(), now + READ_LEASE_TERM + RETRIED_AFTER);
         }
         has_others
     }

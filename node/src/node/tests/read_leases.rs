@@ -142,6 +142,9 @@ async fn keys_are_read_alone_while_the_lease_holds() {
     assert!(reads_alone(&holder, other, &asked).await);
     tokio::time::advance(Duration::from_millis(300)).await;
     assert!(!reads_alone(&holder, other, &asked).await, "it has run out");
+    // As after a time of overload, in which no renewal was answered in time.
+    get_lease(&holder, key, &asked).await;
+    assert!(reads_alone(&holder, other, &asked).await);
 }
 
 #[tokio::test]
