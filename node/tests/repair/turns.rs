@@ -7,7 +7,7 @@ use annulus_node::config::Limits;
 use redis::aio::MultiplexedConnection;
 use redis::{FromRedisValue, RedisError, cmd, pipe};
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 const NODES: usize = 3;
 const CLIENTS: usize = 50;
