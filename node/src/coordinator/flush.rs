@@ -16,6 +16,7 @@ use annulus_proto::v1::{AnnounceFlush, Flush, failure, reply, request::Operation
 use annulus_redis::database::Database;
 use bytes::Bytes;
 use dynamo::hlc::{Clock, Hlc};
+use dynamo::preference::MemberIndex;
 use dynamo::ring::{LEVEL_NOTES, Member};
 use dynamo::transaction::{Accepting, Lists};
 use futures::future::join_all;
@@ -32,8 +33,14 @@ struct Times {
     latest: Hlc,
     /// Whether that is so of all.
     is_of_all: bool,
-    /// Whether a member could not be told.
-    is_missed: bool,
+}
+
+/// What members have answered to one message.
+#[derive(Default)]
+struct Answers {
+    times: BTreeMap<MemberIndex, Hlc>,
+    /// The others, each with its name and the reason.
+    missing: BTreeMap<MemberIndex, String>,
 }
 
 impl Coordinator {
@@ -49,44 +56,62 @@ impl Coordinator {
         let (id, limits) = (rand::random(), &self.parts.limits);
         let announced = AnnounceFlush { id, database: database.map(|database| database.number().into()) };
         // Transactions wait meanwhile, so a node that hangs is soon given up.
-        let times = self.tell_all(&Operation::AnnounceFlush(announced), limits.replica_timeout).await?;
+        let announced = self.tell_all(&Operation::AnnounceFlush(announced), limits.replica_timeout).await?;
+        if let Err(error) = self.check_majorities(&announced) {
+            // Nothing is hidden, and transactions go on.
+            self.tell_all(&Operation::Flush(Flush { id, until: Vec::new() }), limits.replica_timeout).await?;
+            return Err(error);
+        }
+        let times = Times::of(announced.times.values().copied().collect());
         let until = Database::all().map(|database| if is_flushed(database) { times.latest.0 } else { 0 });
         let flush = Flush { id, until: until.collect() };
         if self.installed()?.me.is_none() {
             self.parts.replica.flush(&flush.until).await?;
         }
-        if self.tell_all(&Operation::Flush(flush), forward_timeout(limits)).await?.is_missed {
+        let mut flushed = self.tell_all(&Operation::Flush(flush), forward_timeout(limits)).await?;
+        // The flush may be earlier than what was read at a node whose time came too late.
+        flushed.times.retain(|member, _| announced.times.contains_key(member));
+        flushed.missing.extend(announced.missing);
+        self.check_majorities(&flushed)?;
+        if !flushed.missing.is_empty() {
             // A node that reads keys alone hears of it when it renews its lease.
             tokio::time::sleep(READ_LEASE_TERM).await;
         }
         Ok(times.is_of_all)
     }
 
-    /// Tells all members that can be reached, and returns when so many holders of each key know it as have to accept a transaction: no
-    /// read and no write misses them all. Others learn of a flush with the first answer of one that knows it.
-    async fn tell_all(&self, message: &Operation, wait_max: Duration) -> Result<Times, RequestError> {
+    /// Tells all members that can be reached.
+    async fn tell_all(&self, message: &Operation, wait_max: Duration) -> Result<Answers, RequestError> {
         let installed = self.installed()?;
-        let ring = installed.view.ring();
         let tell = async |member: &Member| {
             let time = timeout(wait_max, self.tell_member(&installed, member, message.clone())).await;
             (member.index, time.unwrap_or_else(|late| Err(late.to_string())))
         };
-        let (mut told, mut missing) = (BTreeMap::new(), Vec::new());
-        for (member, time) in join_all(ring.members.iter().map(tell)).await {
+        let mut answers = Answers::default();
+        for (member, time) in join_all(installed.view.ring().members.iter().map(tell)).await {
             match time {
-                Ok(time) => _ = told.insert(member, time),
-                Err(why) => missing.push(format!("{} ({why})", installed.name(member))),
+                Ok(time) => _ = answers.times.insert(member, time),
+                Err(why) => _ = answers.missing.insert(member, format!("{} ({why})", installed.name(member))),
             }
         }
+        Ok(answers)
+    }
+
+    /// Checks that so many holders of each key have answered as have to accept a transaction: no read and no write misses them all. Others
+    /// learn of a flush with the first answer of one that knows it.
+    fn check_majorities(&self, Answers { times, missing }: &Answers) -> Result<(), RequestError> {
+        let installed = self.installed()?;
+        let ring = installed.view.ring();
         for Accepting { list, least: need, .. } in
             ring.partitions.iter().flat_map(|placement| Lists::of(ring, placement).accepting)
         {
-            let got = list.iter().filter(|member| told.contains_key(member)).count();
+            let got = list.iter().filter(|member| times.contains_key(member)).count();
             if got < need {
-                return Err(RequestError::Unavailable { got, need, missing: missing.join(", ") });
+                let missing = missing.values().cloned().collect::<Vec<_>>().join(", ");
+                return Err(RequestError::Unavailable { got, need, missing });
             }
         }
-        Ok(Times { is_missed: !missing.is_empty(), ..Times::of(told.into_values().collect()) })
+        Ok(())
     }
 
     async fn tell_member(
@@ -100,8 +125,15 @@ impl Coordinator {
             Operation::AnnounceFlush(announced) if is_here => self.announce_flush_here(announced),
             Operation::Flush(flush) if is_here => self.flush_here(&flush).await,
             message => {
-                let peer = self.parts.peers.by_incarnation(member.incarnation).filter(|peer| peer.is_up());
+                let peer = self.parts.peers.by_incarnation(member.incarnation);
                 let peer = peer.ok_or_else(|| PeerError::Down.to_string())?;
+                if !peer.is_up() {
+                    // If it only hangs, it may find the announcement when it goes on.
+                    if matches!(message, Operation::Flush(_)) {
+                        let _ = peer.send(Bytes::new(), 0, message, drop);
+                    }
+                    return Err(PeerError::Down.to_string());
+                }
                 peer.request(Bytes::new(), 0, message).await.map_err(|error| error.to_string())?
             }
         };
@@ -141,7 +173,7 @@ impl Times {
         let middle = told.get(told.len().saturating_sub(1) / 2).copied().unwrap_or_default();
         let right = told.partition_point(|&time| time <= middle.plus_ms(Clock::DRIFT_MAX_MS));
         let latest = told[..right].last().copied().unwrap_or_default();
-        Self { latest: latest.plus_ms(LATER_MS), is_of_all: right == told.len(), is_missed: false }
+        Self { latest: latest.plus_ms(LATER_MS), is_of_all: right == told.len() }
     }
 }
 
@@ -153,7 +185,7 @@ mod tests {
     fn a_clock_that_is_far_ahead_takes_no_database_with_it() {
         let at = |ms| Hlc::from_wall(1_000_000_000 + ms);
         let of = |told: &[u64]| {
-            let Times { latest, is_of_all, .. } = Times::of(told.iter().map(|&ms| at(ms)).collect());
+            let Times { latest, is_of_all } = Times::of(told.iter().map(|&ms| at(ms)).collect());
             (latest, is_of_all)
         };
         assert_eq!(of(&[7, 3, 5]), (at(8), true));

@@ -99,6 +99,8 @@ impl Coordinator {
                 return Err(AttemptError::Retry.into());
             }
         }
+        // Else the batch would run in vain.
+        self.parts.replica.announced_flushes().wait(batch.keys()).await;
         let flushes = self.parts.replica.flushes();
         let replicas = leader.replicas_above_quorum(batch.requests[0].transaction.replicas);
         let may_use_own_copies = !batch.reads_first && replicas.is_none() && leader.may_use_own_copies();
@@ -149,7 +151,7 @@ impl Coordinator {
     /// Runs transactions one after the other, each over what those before it have left.
     async fn run_all(&self, leader: &mut Leader<'_>, batch: &Batch, from: ReadFrom) -> Result<Run, BallotError> {
         let mut run = Run::new(self.parts.replica.clone(), from);
-        run.read(leader, batch.requests.iter().flat_map(|request| &request.keys).cloned().collect()).await?;
+        run.read(leader, batch.keys().cloned().collect()).await?;
         for request in &batch.requests {
             let is_alike = request.transaction.replicas == batch.requests[0].transaction.replicas;
             if run.bytes > SHARED_BYTES_MAX || !is_alike {
@@ -239,6 +241,10 @@ impl Coordinator {
 impl Batch {
     pub(super) fn new(requests: Vec<QueuedTransaction>, until: Instant) -> Self {
         Self { requests, until, reads_first: false, proposed: None }
+    }
+
+    fn keys(&self) -> impl Iterator<Item = &Bytes> + Clone {
+        self.requests.iter().flat_map(|request| &request.keys)
     }
 
     /// Whether a failure leaves open if it is decided, and the next ballot can tell.

@@ -3,7 +3,9 @@
 use super::late::{Answering, answer, with_peers_that};
 use super::{Holder, NOW_MS, ballot, ballot_number, with_value};
 use crate::node::NodeParts;
-use annulus_proto::v1::{AnnounceFlush, Ballot, Flush, Found, Request, Stored, found, reply, request::Operation};
+use annulus_proto::v1::{
+    AnnounceFlush, Ballot, Failure, Flush, Found, Request, Stored, found, reply, request::Operation,
+};
 use annulus_redis::database::Database;
 use annulus_redis::store::{Causality, Consistency, KeyValue, Write};
 use bytes::Bytes;
@@ -11,6 +13,7 @@ use dynamo::hlc::Hlc;
 use dynamo::object::{Change, Object, Outcome, Payload};
 use dynamo::token::SLOTS;
 use dynamo::transaction::{Answer, Message, Proposal};
+use futures::FutureExt;
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, OnceLock};
@@ -89,6 +92,22 @@ async fn a_holder_lets_no_leader_read_between_the_two_messages_of_a_flush() {
     let (flushed, flushes_when_read) = tokio::join!(flush, read);
     assert!(flushes_when_read > 0);
     assert!(matches!(flushed, reply::Result::Now(_)), "{flushed:?}");
+}
+
+#[tokio::test]
+async fn a_flush_that_too_few_answer_hides_nothing_and_holds_nothing_up() {
+    let holder = with_peers_that(Arc::new(|request, node| {
+        let result = match request.operation {
+            Some(Operation::AnnounceFlush(_)) => reply::Result::Failure(Failure::default()),
+            _ => answer(&request, node),
+        };
+        Box::pin(async { result })
+    }))
+    .await;
+    holder.coordinator.flush(None).await.unwrap_err();
+    let (replica, keys) = (&holder.parts.replica, [Bytes::from_static(b"key")]);
+    assert_eq!(replica.flushes(), 0);
+    assert!(replica.announced_flushes().wait(keys.iter()).now_or_never().is_some());
 }
 
 /// As after a restart: it cannot tell what has been read meanwhile.
