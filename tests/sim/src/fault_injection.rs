@@ -9,6 +9,19 @@ pub struct Bug {
     pub promise: &'static str,
 }
 
+impl Bug {
+    /// The seeds whose runs have checkers for its promise, ascending.
+    pub fn seeds(self) -> impl Iterator<Item = u64> {
+        let (first, step) = match self.promise {
+            ANSWERED => (3, 4),
+            ALONE => (3, 8),
+            WEIGHS => (7, 16),
+            _ => (1, 1),
+        };
+        (first..).step_by(step)
+    }
+}
+
 const fn bug(name: &'static str, promise: &'static str) -> Bug {
     Bug { name, promise }
 }

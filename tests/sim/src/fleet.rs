@@ -57,7 +57,7 @@ pub fn run(first: u64, seeds: Option<u64>, seconds: Option<u64>, jobs: usize) ->
 }
 
 /// Puts in one bug after the other and runs seeds until it is found. Fails if one is not found within `seeds`.
-pub fn planted(seeds: u64, only: &str, jobs: usize) -> anyhow::Result<()> {
+pub fn planted(seeds: usize, only: &str, jobs: usize) -> anyhow::Result<()> {
     anyhow::ensure!(
         cfg!(feature = "planted"),
         "bugs can only be put in by a program built with --features planted"
@@ -65,12 +65,12 @@ pub fn planted(seeds: u64, only: &str, jobs: usize) -> anyhow::Result<()> {
     let bugs: Vec<Bug> = BUGS.iter().copied().filter(|bug| bug.name.contains(only)).collect();
     let next = AtomicUsize::new(0);
     let missed = Mutex::new(Vec::new());
-    println!("{:<30} {:<46} {:>5}  checker", "bug", "promise broken", "seeds");
+    println!("{:<30} {:<46} {:>5}  checker", "bug", "promise broken", "seed");
     std::thread::scope(|scope| {
         for _ in 0..jobs.max(1) {
             scope.spawn(|| {
                 while let Some(bug) = bugs.get(next.fetch_add(1, Ordering::Relaxed)) {
-                    let found = (1..=seeds).find_map(|seed| match run_one(seed, Some(bug.name)) {
+                    let found = bug.seeds().take(seeds).find_map(|seed| match run_one(seed, Some(bug.name)) {
                         Ok(run) => Some((seed, run.findings.first()?.0.clone())),
                         Err(error) => Some((seed, format!("could not be run: {error:#}"))),
                     });

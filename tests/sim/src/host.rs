@@ -16,6 +16,8 @@ pub const RESP_PORT: u16 = 6379;
 pub const GRPC_PORT: u16 = 7379;
 /// Port for the other nodes and the operator.
 pub const PEER_PORT: u16 = 7400;
+/// Most notes that an object keeps without a look at them. A run is too short for many.
+pub const NOTES_MAX: usize = 2;
 
 /// Host name of a slot.
 #[must_use]
@@ -83,8 +85,7 @@ fn limits(scenario: &Scenario) -> Limits {
         disk_reserve_bytes: 1 << 20,
         hint_pause: scenario.hint_pause,
         collect_pause: scenario.collect_pause,
-        // A run is too short for many.
-        notes_max: 2,
+        notes_max: NOTES_MAX,
         ..Limits::default()
     }
 }

@@ -32,7 +32,7 @@ enum Command {
     Planted {
         /// Most seeds to try for each.
         #[arg(long, default_value_t = 400)]
-        seeds: u64,
+        seeds: usize,
         /// Only bugs whose name contains this.
         #[arg(long, default_value = "")]
         only: String,

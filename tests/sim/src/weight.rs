@@ -2,11 +2,16 @@
 
 use crate::check;
 use crate::client::HOST;
+use crate::host::NOTES_MAX;
 use crate::resp::{Connections, Reply};
 use crate::scenario::SLOTS;
 use crate::shared::Shared;
+use crate::trace;
 use crate::wire;
+use bytes::Bytes;
+use dynamo::object::Object;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 /// Restarts of all nodes, and how far their clocks are set on at each: what is as old may be forgotten.
@@ -16,10 +21,11 @@ const ROUND_MS: i64 = 100 * 24 * 3_600_000;
 const WRITES: usize = 2;
 /// Most that an object of a few bytes may take on a disk.
 const BYTES_MAX: usize = 1024;
+const SHRINKS_WITHIN: Duration = Duration::from_secs(60);
 
 /// Keys that are written, and by which commands.
 const COMMANDS: [(&str, &[&[&str]]); 4] = [
-    ("weighed-value", &[&["SET", "weighed-value", "1"]]),
+    ("weighed-value", &[&["SET", "weighed-value", "1"] as &[&str]; 10]),
     ("weighed-number", &[&["SET", "weighed-number", "1"], &["INCR", "weighed-number"]]),
     ("weighed-hash", &[&["HSET", "weighed-hash", "field", "1"]]),
     ("weighed-list", &[&["RPUSH", "weighed-list", "1"], &["LPOP", "weighed-list"]]),
@@ -47,13 +53,31 @@ pub async fn has_a_bound(shared: &Arc<Shared>, rests: impl AsyncFn() -> bool) {
             }
         }
     }
-    for (key, _) in COMMANDS {
-        for (slot, object) in check::copies_of_holders(shared, key.as_bytes()) {
-            let bytes = object.map_or(0, |object| object.len());
-            shared.trace.say(|| format!("{key} takes {bytes} bytes at n-{slot}"));
-            if bytes > BYTES_MAX {
-                return shared.find("weight-has-a-bound", format!("{key} takes {bytes} bytes at n-{slot}"));
-            }
-        }
+    // Restarts add to an object, and writes do not.
+    if let Some(what) = heavy(shared, |encoded, _| encoded.len() > BYTES_MAX) {
+        return shared.find("weight-has-a-bound", what);
     }
+    // What restarts have added goes, but for one note of each holder.
+    (0..SLOTS).for_each(|slot| shared.set_skew_ms(slot, (ROUNDS + 1) * ROUND_MS));
+    let until = trace::now() + SHRINKS_WITHIN;
+    let has_more_notes = |encoded: &Bytes, holders: usize| {
+        Object::decode(encoded.clone()).is_ok_and(|object| object.notes() > holders.max(NOTES_MAX))
+    };
+    while let Some(what) = heavy(shared, has_more_notes) {
+        if trace::now() > until {
+            return shared.find("weight-has-a-bound", format!("{what} after {SHRINKS_WITHIN:?} at rest"));
+        }
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+}
+
+/// Describes a copy that is too heavy for a key with so many holders.
+fn heavy(shared: &Shared, is_too_heavy: impl Fn(&Bytes, usize) -> bool) -> Option<String> {
+    COMMANDS.iter().find_map(|(key, _)| {
+        let copies = check::copies_of_holders(shared, key.as_bytes());
+        copies.iter().find_map(|(slot, encoded)| {
+            let encoded = encoded.as_ref().filter(|encoded| is_too_heavy(encoded, copies.len()))?;
+            Some(format!("{key} takes {} bytes at n-{slot}", encoded.len()))
+        })
+    })
 }
