@@ -136,6 +136,23 @@ async fn nothing_counts_on_from_before_a_flush() {
     cluster.stop().await;
 }
 
+/// A command over two hash slots reads at one time, and writes at another.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nothing_is_copied_from_before_a_flush() {
+    let mut cluster = started_with(limits()).await;
+    let (mut first, mut second) = (connect(&cluster, 0, 0).await, connect(&cluster, 1, 0).await);
+    for round in 0..50 {
+        let () = ask(&mut first, "SET a old").await;
+        let flush = async {
+            tokio::time::sleep(Duration::from_millis(round % 5)).await;
+            ask::<()>(&mut first, "FLUSHDB").await;
+        };
+        tokio::join!(flush, ask::<bool>(&mut second, "COPY a b"));
+        assert_eq!(ask::<Option<String>>(&mut first, "GET b").await, None);
+    }
+    cluster.stop().await;
+}
+
 /// Nothing is removed from the disks while nodes cannot reach each other.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_was_not_told_of_a_flush_hears_of_it_before_it_answers() {

@@ -12,10 +12,11 @@
 //! Queues store a message first and then its name in a list. Whoever finds the name finds the message, too: slots are stored
 //! in the order in which the program wrote to them, and keys that it only reads are read once more after those that it writes.
 
-use super::messages::{Answer, Placed, Program, Transfer, Watched};
+use super::messages::{Answer, Placed, Program, Source, Transfer, Watched};
 use super::program::{Runner, content_hash, state_hash};
 use crate::commands::store::{ATTEMPTS_MAX, read_strictly};
 use crate::config::CrossSlotTransactions;
+use crate::database::Database;
 use crate::protocol::error::CommandError;
 use crate::store::{
     Awaited, Consistency, HELD_BYTES_MAX, KeyValue, PlaceInLine, Programs, Ran, RequestError, Snapshot,
@@ -152,7 +153,7 @@ impl AcrossSlots {
                     wanted.truncate(1);
                     continue;
                 }
-                Err(error) => return Err(error.into()),
+                Err(error) => return Err(done.failed(error).into()),
             }
             let by = By { actor, timestamp: Hlc::from_wall(now_ms), now_ms, level };
             let snapshot = Snapshot { objects: shared.clone(), slot: None, by };
@@ -264,8 +265,8 @@ impl AcrossSlots {
         Ok(found)
     }
 
-    /// Stores what a run has written, slot by slot: first where an earlier one has left something else. Returns the keys of a slot in
-    /// which something has changed meanwhile.
+    /// Stores what a run has written, slot by slot: first where an earlier one has left something else. If something has changed meanwhile,
+    /// it returns the keys to be read again, first those of the slot that was not stored.
     async fn store_all(
         &self,
         before: &ByKey,
@@ -284,7 +285,7 @@ impl AcrossSlots {
             let at = slots.iter().position(|(slot, _)| *slot == number);
             let written = at.map(|at| slots.remove(at).1).unwrap_or_default();
             if let Some((watched, written)) = self.to_correct(before, number, written, done).await? {
-                if !self.store_if_unchanged(watched, &written, done.consistency).await? {
+                if !self.store_if_unchanged(watched, before, &written, done).await? {
                     return Err(STORED_IN_PART);
                 }
                 done.slots.insert(number, written);
@@ -294,8 +295,12 @@ impl AcrossSlots {
             let here = before.iter().filter(|(key, _)| slot(key) == number);
             let watched: Vec<Watched> =
                 here.map(|(key, object)| self.watched(key.clone(), object, done.now_ms)).collect();
-            let keys = watched.iter().map(|watched| watched.key.clone()).collect();
-            if !self.store_if_unchanged(watched, &written, done.consistency).await? {
+            let mut keys: Vec<Bytes> = watched.iter().map(|watched| watched.key.clone()).collect();
+            if !self.store_if_unchanged(watched, before, &written, done).await? {
+                if done.slots.is_empty() {
+                    // They may have been flushed.
+                    keys.extend(before.keys().filter(|key| slot(key) != number).cloned());
+                }
                 return Ok(Some(keys));
             }
             done.slots.insert(number, written);
@@ -324,7 +329,8 @@ impl AcrossSlots {
         let here = before.keys().filter(|key| slot(key) == number);
         let keys: BTreeSet<Bytes> = here.chain(written.keys()).cloned().collect();
         let mut watched = Vec::new();
-        for (key, object) in self.read_all(keys.into_iter().collect(), HELD_BYTES_MAX).await? {
+        let found = self.read_all(keys.into_iter().collect(), HELD_BYTES_MAX).await;
+        for (key, object) in found.map_err(|error| done.failed(error))? {
             let left =
                 earlier.get(&key).or_else(|| before.get(&key)).map_or_else(|| hash(&Object::default()), hash);
             if hash(&object) != left {
@@ -343,19 +349,32 @@ impl AcrossSlots {
         Watched { key, state: hash(object, now_ms), by_content }
     }
 
-    /// Stores objects of one slot in one step, unless one of the watched keys is not what it was.
+    /// Stores objects of one slot in one step, unless one of the watched keys is not what it was, or something that was read has been flushed.
     async fn store_if_unchanged(
         &self,
         watched: Vec<Watched>,
+        read: &ByKey,
         written: &ByKey,
-        consistency: Consistency,
+        done: &Done,
     ) -> Result<bool, CommandError> {
         let keys = watched.iter().map(|watched| &watched.key).chain(written.keys()).cloned().collect();
         let placed = written.iter().map(|(key, object)| Placed::new(key, object)).collect();
-        let program = Program { watched, placed, ..Program::default() };
-        let answer = self.store.transact(keys, program.encode_to_vec().into(), consistency).await?;
+        let program = Program { watched, placed, sources: oldest(read, done.now_ms), ..Program::default() };
+        let answer = self.store.transact(keys, program.encode_to_vec().into(), done.consistency).await;
+        let answer = answer.map_err(|error| done.failed(error))?;
         Ok(!Answer::read(answer)?.changed)
     }
+}
+
+/// Of each database, the key that was written first. A flush that takes any of the keys takes that one.
+fn oldest(objects: &ByKey, now_ms: u64) -> Vec<Source> {
+    let there = objects.iter().filter(|(_, object)| object.visible(now_ms).is_some());
+    let mut by_database = BTreeMap::new();
+    for (written, key) in there.filter_map(|(key, object)| Some((object.max_timestamp()?, key))) {
+        let oldest = by_database.entry(Database::of(key).number()).or_insert((written, key));
+        *oldest = (written, key).min(*oldest);
+    }
+    by_database.into_values().map(|(Hlc(written), key)| Source { key: key.clone(), written }).collect()
 }
 
 /// The slots that a program has to itself, as far as others take turns, too. Given up when dropped.
@@ -385,4 +404,14 @@ struct Done {
     consistency: Consistency,
     /// By slot. For its next run, their keys hold what they held before the first.
     slots: BTreeMap<u16, ByKey>,
+}
+
+impl Done {
+    /// Once a slot is stored, no error may say that nothing was written, or have libraries send the command again.
+    fn failed(&self, error: RequestError) -> RequestError {
+        match self.slots.is_empty() {
+            true => error,
+            false => RequestError::Uncertain(format!("{error}; what was written to other hash slots is stored")),
+        }
+    }
 }

@@ -48,6 +48,20 @@ pub(crate) struct Program {
     /// Whether a client wants to hear what is done to keys. Nodes of earlier versions tell nothing.
     #[prost(bool, tag = "12")]
     pub(crate) tells_events: bool,
+    /// What the placed objects were made of. Nothing is carried out if any of that has been flushed.
+    #[prost(message, repeated, tag = "13")]
+    pub(crate) sources: Vec<Source>,
+}
+
+/// A key that was read at another node.
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Source {
+    /// As it is stored.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub(crate) key: Bytes,
+    /// The timestamp of what it held.
+    #[prost(fixed64, tag = "2")]
+    pub(crate) written: u64,
 }
 
 /// What one command moves from a hash slot to another, and which step of that is to be taken: see `transfer.rs`.

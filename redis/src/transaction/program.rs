@@ -4,7 +4,7 @@
 //! taken place.
 
 use super::command::{block_on, carry_out, found};
-use super::messages::{Answer, Command, Placed, Program, Transfer, Watched};
+use super::messages::{Answer, Command, Placed, Program, Source, Transfer, Watched};
 use super::script;
 use super::snapshot_store::{ProgramEffects, SnapshotStore};
 use super::{sweep, transfer};
@@ -20,6 +20,7 @@ use crate::store::{KeyValue, Programs, Ran, Snapshot};
 use crate::users::acl_file;
 use crate::users::user::User;
 use bytes::Bytes;
+use dynamo::hlc::Hlc;
 use dynamo::object::Object;
 use prost::Message;
 use std::sync::Arc;
@@ -86,7 +87,8 @@ impl Programs for Runner {
             let hash = if before.by_content { content_hash } else { state_hash };
             hash(now, snapshot.by.now_ms) == before.state
         };
-        if !program.watched.iter().zip(&watched).all(is_same) {
+        let is_flushed = |source: &Source| snapshot.objects.is_flushed(&source.key, Hlc(source.written));
+        if !program.watched.iter().zip(&watched).all(is_same) || program.sources.iter().any(is_flushed) {
             return nothing(&Answer { changed: true, ..Answer::default() });
         }
         let store = SnapshotStore::new(self.limits.clone(), snapshot, &program);
@@ -195,7 +197,6 @@ impl Reply {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use dynamo::hlc::Hlc;
     use dynamo::object::{Actor, Payload, Value};
 
     #[test]

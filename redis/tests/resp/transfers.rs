@@ -99,6 +99,18 @@ async fn a_script_that_empties_a_queue_loses_nothing() {
     assert!(found.iter().all(|&times| times == 1 || (times > 1 && failed > 0)), "{failed} failed: {found:?}");
 }
 
+#[tokio::test]
+async fn a_script_that_is_stored_in_part_says_so() {
+    let (served, mut connection) = served(LEVEL_NEWEST).await;
+    served.store.read_only.lock().unwrap().insert(slot(b"b"));
+    for (keys, code) in [(["b", "a"], "CLUSTERDOWN"), (["a", "b"], "UNCERTAIN")] {
+        let mut both = cmd("EVAL");
+        both.arg("redis.call('INCR', KEYS[1]) redis.call('INCR', KEYS[2])").arg(2).arg(&keys);
+        assert_eq!(both.exec_async(&mut connection).await.unwrap_err().code(), Some(code));
+    }
+    assert_eq!(seen(&mut connection, &["GET a", "GET b"]).await, ["1", ""]);
+}
+
 fn notes(store: &Memory) -> Vec<Bytes> {
     let is_note = |key: &Bytes| transfer_is_due_from_ms(key, &store.object(key)).is_some();
     store.keys().into_iter().filter(is_note).collect()
