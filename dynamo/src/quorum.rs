@@ -117,18 +117,18 @@ impl WriteQuorum {
     }
 
     /// The copy of a member counts only once a reader has one, too: without it, that would go on to read what was there before.
-    pub fn bind(&mut self, member: MemberIndex, reader: Option<MemberIndex>) {
+    pub fn require_reader(&mut self, member: MemberIndex, reader: Option<MemberIndex>) {
         add_new(&mut self.bound, (member, reader));
     }
 
     /// The copy of a member counts by itself.
-    pub fn release(&mut self, member: MemberIndex) {
+    pub fn forget_readers(&mut self, member: MemberIndex) {
         self.bound.retain(|(bound, _)| *bound != member);
     }
 
     /// Whether the copy of a member does not count yet.
     #[must_use]
-    pub fn is_bound(&self, member: MemberIndex) -> bool {
+    pub fn awaits_reader(&self, member: MemberIndex) -> bool {
         let lacks = |reader: Option<MemberIndex>| reader.is_none_or(|reader| !self.stored.contains(&reader));
         self.bound.iter().any(|(bound, reader)| *bound == member && lacks(*reader))
     }
@@ -154,7 +154,7 @@ impl WriteQuorum {
             false => Progress::Done,
         };
         for (at, list) in self.lists.iter().enumerate() {
-            let counts = |member: &MemberIndex| self.stored.contains(member) && !self.is_bound(*member);
+            let counts = |member: &MemberIndex| self.stored.contains(member) && !self.awaits_reader(*member);
             let got =
                 self.count(list, counts, |member| !self.stored.contains(member) && !self.is_awaited(*member));
             let open = |member: &MemberIndex| self.stored.contains(member) || !self.failed.contains(member);

@@ -7,7 +7,7 @@
 //! 1. *Prepare.* Any holder can lead. It takes a [`BallotNumber`] that was never used, and has a quorum of holders promise to accept
 //!    nothing of a lower one. The latest batch that any of them has accepted is proposed once more, unless all of them have accepted it
 //!    in the same place.
-//! 2. *Accept.* For each transaction it reads the keys from a quorum, runs the program in memory, and proposes what that wrote. A
+//! 2. *Accept.* For each batch it reads the keys from a quorum, runs the program in memory, and proposes what that wrote. A
 //!    program that wrote nothing is done: the read has shown that no higher ballot was promised. The leader keeps its ballot for the
 //!    next transactions.
 //! 3. *Decided.* Holders keep the batch beside the data until they hear that it is decided, with the next proposal at the latest.

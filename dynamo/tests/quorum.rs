@@ -73,11 +73,11 @@ impl Counting {
             }
             (Self::Write(quorum), ["failed", at]) => quorum.add_result(member(at), Outcome::Failed),
             (Self::Write(quorum), ["bind", at, "to", reader]) => {
-                quorum.bind(member(at), reader.parse().ok().map(MemberIndex));
+                quorum.require_reader(member(at), reader.parse().ok().map(MemberIndex));
                 quorum.progress()
             }
             (Self::Write(quorum), ["release", at]) => {
-                quorum.release(member(at));
+                quorum.forget_readers(member(at));
                 quorum.progress()
             }
             (Self::Write(quorum), ["readers"]) => {

@@ -125,7 +125,7 @@ type Versions = Vec<(Bytes, Object)>;
 
 #[derive(Clone, Debug)]
 enum Phase {
-    Preparing { quorum: ReadQuorum, found: Option<Proposal>, has: Vec<MemberIndex>, settles: bool },
+    Preparing { quorum: ReadQuorum, found: Option<Proposal>, has: Vec<MemberIndex>, resolves_proposal: bool },
     Reading { quorum: ReadQuorum, known: Vec<OwnCopy>, versions: Vec<Versions> },
     Proposing { quorum: WriteQuorum, replicas: usize, proposal: Proposal, from: Option<Own> },
     Resting,
@@ -145,13 +145,13 @@ struct Own {
 }
 
 impl Proposer {
-    /// One that takes over by a new ballot. If it `settles`, a batch is decided in that ballot: then none of an earlier one will be that
+    /// One that takes over by a new ballot. With `resolves_proposal`, a batch is decided in that ballot: then none of an earlier one will be that
     /// was not yet, and what its keys hold [tells](Object::progress_of) whether it was. Else that is left to the first that is
     /// proposed, where nothing may be undecided.
     #[must_use]
-    pub fn take_over(lists: Lists, ballot: BallotNumber, settles: bool) -> Self {
+    pub fn take_over(lists: Lists, ballot: BallotNumber, resolves_proposal: bool) -> Self {
         let quorum = ReadQuorum::new(&lists.reading.0, lists.reading.1);
-        let phase = Phase::Preparing { quorum, found: None, has: Vec::new(), settles };
+        let phase = Phase::Preparing { quorum, found: None, has: Vec::new(), resolves_proposal };
         Self { lists, ballot, number: 0, last: None, question: 0, phase }
     }
 
@@ -362,8 +362,10 @@ impl Proposer {
         // Later answers to the same question are not heard.
         self.question += 1;
         match std::mem::replace(&mut self.phase, Phase::Resting) {
-            Phase::Preparing { found: None, settles: false, .. } => Step::TookOver,
-            Phase::Preparing { found: Some(found), has, settles: false, .. } if self.is_decided(&found, &has) => {
+            Phase::Preparing { found: None, resolves_proposal: false, .. } => Step::TookOver,
+            Phase::Preparing { found: Some(found), has, resolves_proposal: false, .. }
+                if self.is_decided(&found, &has) =>
+            {
                 self.decided(found, has)
             }
             Phase::Preparing { found: Some(found), .. } => {

@@ -87,10 +87,10 @@ struct State {
 impl Coordinator {
     /// Reads a key from r replicas, as it is shown.
     pub(super) async fn read(&self, key: Bytes, options: Consistency) -> Result<Object, RequestError> {
-        self.retry_on_new_ring(|| self.try_read(&key, options)).await
+        self.retry_on_new_ring(|| self.attempt_read(&key, options)).await
     }
 
-    async fn try_read(&self, key: &Bytes, options: Consistency) -> Result<Object, AttemptError> {
+    async fn attempt_read(&self, key: &Bytes, options: Consistency) -> Result<Object, AttemptError> {
         let own_copy = self.wait_for_own_copy(key).await;
         self.check_key(key)?;
         let installed = self.installed()?;

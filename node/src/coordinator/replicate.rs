@@ -122,7 +122,7 @@ impl Replication {
             replication.send_to_holders(&mut state);
         }
         if let Some(durable) = durable {
-            // The committer calls its `durable`.
+            // This node's own copy arrives by `impl OnDurable`, below.
             durable.tell(replication.clone());
         }
         replication
@@ -169,11 +169,11 @@ impl Replication {
                     self.require_readers(&mut state, member, &readers);
                 }
                 state.quorum.add_result(member, Outcome::Stored);
-                if state.quorum.is_bound(member) {
+                if state.quorum.awaits_reader(member) {
                     self.revoke_leases_if_slow(&mut state, member);
                 }
             }
-            Arrival::LeasesRevoked(member) => state.quorum.release(member),
+            Arrival::LeasesRevoked(member) => state.quorum.forget_readers(member),
             Arrival::HintStored { target, fallback } => {
                 state.quorum.add_result(target, Outcome::StoredByFallback(fallback));
             }
@@ -212,7 +212,7 @@ impl Replication {
             let is_reader = |index: &MemberIndex| {
                 installed.view.member(*index).is_some_and(|member| member.incarnation.as_u64_pair().1 == reader)
             };
-            quorum.bind(member, installed.placement(self.token).holders().into_iter().find(is_reader));
+            quorum.require_reader(member, installed.placement(self.token).holders().into_iter().find(is_reader));
         }
     }
 
@@ -226,7 +226,7 @@ impl Replication {
                 tokio::time::sleep(READER_PATIENCE).await;
                 let waits = {
                     let quorum = &replication.state.lock().quorum;
-                    if !quorum.is_bound(member) {
+                    if !quorum.awaits_reader(member) {
                         return Arrival::NothingToCount;
                     }
                     // Hints may have been enough, and then the reader is away.

@@ -255,8 +255,8 @@ impl Coordinator {
         let mut batch = Batch::new(requests, Instant::now() + self.parts.limits.request_timeout);
         let mut overtaken = 0;
         let error = loop {
-            let settles = batch.proposed.is_some() && !fault_injection::is("moved-batch-forgotten");
-            let placement = match self.slot_placement(slot, settles) {
+            let resolves_proposal = batch.proposed.is_some() && !fault_injection::is("moved-batch-forgotten");
+            let placement = match self.slot_placement(slot, resolves_proposal) {
                 Ok(Some(placement)) => placement,
                 Ok(None) => break AttemptError::Retry,
                 Err(error) => break error.into(),

@@ -207,6 +207,7 @@ impl Replica {
             let own = record.decide(id);
             Ok((if own.is_empty() { items } else { own }, ()))
         };
+        // The sync is not awaited: a quorum has the batch durably, in its records.
         self.change_record(slot, None, bytes, decide).await.map(drop)
     }
 

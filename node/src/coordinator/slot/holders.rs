@@ -49,16 +49,21 @@ impl SlotPlacement {
 }
 
 impl Coordinator {
-    /// Where this node can lead a slot. `None`: it is not in the list that serves. If it `settles`, it leads all the
+    /// Where this node can lead a slot. `None`: it is not in the list that serves. With `resolves_proposal`, it leads all the
     /// same, to find out what became of a batch that it has proposed.
-    pub(super) fn slot_placement(&self, slot: u16, settles: bool) -> Result<Option<SlotPlacement>, RequestError> {
+    pub(super) fn slot_placement(
+        &self,
+        slot: u16,
+        resolves_proposal: bool,
+    ) -> Result<Option<SlotPlacement>, RequestError> {
         let installed = self.installed()?;
         let serves = installed.me.is_some_and(|me| preference_list(&installed, slot).contains(&me));
         let placement_epoch = installed.view.placement_epoch(slot_token(slot));
-        Ok((serves || settles).then_some(SlotPlacement { installed, slot, placement_epoch, serves }))
+        Ok((serves || resolves_proposal).then_some(SlotPlacement { installed, slot, placement_epoch, serves }))
     }
 
-    /// Sends the proposer's messages to all holders and passes their answers to it, until it has a result.
+    /// Sends the proposer's messages to all holders and passes their answers to it, until it has a result. For a batch from own copies
+    /// that is: `AcceptIf` to the others, one of them accepts, `AcceptHere`, `Decided`.
     pub(super) async fn ask_holders(
         &self,
         placement: &SlotPlacement,

@@ -30,8 +30,8 @@ const OWN_COPIES_FOR: Duration = Duration::from_millis(200);
 pub(super) struct Leadership {
     /// Its ballot. `None`: it has to take over.
     pub(super) proposer: Option<Box<Proposer>>,
-    /// When the other holders last accepted something in it.
-    accepted_at: Option<Instant>,
+    /// When a quorum last answered in it.
+    answered_at: Option<Instant>,
     /// Number of failed commits when the ballot began. A later failure may have taken back what it relies on.
     failed_commits: u64,
     /// The highest ballot heard of.
@@ -47,12 +47,12 @@ pub(super) struct Leader<'a> {
 }
 
 impl<'a> Leader<'a> {
-    /// Goes on with the ballot in force, or prepares a higher one. If it `settles`, a batch that is not decided by then never will be.
+    /// Goes on with the ballot in force, or prepares a higher one. With `resolves_proposal`, a batch that is not decided by then never will be.
     pub(super) async fn begin(
         coordinator: &'a Coordinator,
         placement: &'a SlotPlacement,
         leadership: &'a mut Leadership,
-        settles: bool,
+        resolves_proposal: bool,
     ) -> Result<Self, BallotError> {
         let replica = &coordinator.parts.replica;
         let failed_commits = replica.after_failures().await;
@@ -67,20 +67,20 @@ impl<'a> Leader<'a> {
         }
         leadership.failed_commits = failed_commits;
         leadership.highest = BallotNumber::above(leadership.highest.max(promised), replica.transaction_actor());
-        let proposer = Box::new(Proposer::take_over(placement.lists(), leadership.highest, settles));
+        let proposer = Box::new(Proposer::take_over(placement.lists(), leadership.highest, resolves_proposal));
         let mut leader = Self { coordinator, placement, leadership, proposer };
         match leader.ask().await? {
             Step::TookOver => {}
             Step::Decided(batch, items) => leader.apply(batch, items).await?,
             _ => return Err(unexpected_step()),
         }
-        leader.leadership.accepted_at = Some(Instant::now());
+        leader.leadership.answered_at = Some(Instant::now());
         Ok(leader)
     }
 
     /// Keeps the ballot for the next batch.
     pub(super) fn keep_ballot(self) {
-        (self.leadership.proposer, self.leadership.accepted_at) = (Some(self.proposer), Some(Instant::now()));
+        (self.leadership.proposer, self.leadership.answered_at) = (Some(self.proposer), Some(Instant::now()));
     }
 
     /// The actor of all that is written in the ballot.
@@ -92,7 +92,7 @@ impl<'a> Leader<'a> {
     pub(super) fn may_use_own_copies(&self) -> bool {
         let is_understood = self.placement.installed.view.ring().level > LEVEL_FIRST;
         let is_recent =
-            self.leadership.accepted_at.is_some_and(|accepted_at| accepted_at.elapsed() < OWN_COPIES_FOR);
+            self.leadership.answered_at.is_some_and(|answered_at| answered_at.elapsed() < OWN_COPIES_FOR);
         is_understood && is_recent && self.proposer.lists().allows_own_copies()
     }
 
@@ -125,16 +125,16 @@ impl<'a> Leader<'a> {
         replicas: usize,
     ) -> Result<(), BallotError> {
         let replica = &self.coordinator.parts.replica;
-        // What the batch before wrote, for holders that have not accepted it.
-        let before = self.proposer.keys_before().iter().map(|key| Ok(replica.own_copy(key)?.item));
-        let before = before.collect::<Result<Vec<_>, ReplicaError>>()?;
+        // For holders that have not accepted the batch before this one.
+        let previous_writes = self.proposer.keys_before().iter().map(|key| Ok(replica.own_copy(key)?.item));
+        let previous_writes = previous_writes.collect::<Result<Vec<_>, ReplicaError>>()?;
         if replica.failed_commits() != self.leadership.failed_commits {
             // It may not be part of what was read just now.
             return Err(BallotError::Overtaken);
         }
         match own_hashes.zip(self.placement.installed.me) {
-            Some((keys, me)) => self.proposer.propose_from_own(me, keys, items, before),
-            None => self.proposer.propose(items, before, replicas),
+            Some((keys, me)) => self.proposer.propose_from_own(me, keys, items, previous_writes),
+            None => self.proposer.propose(items, previous_writes, replicas),
         };
         let Step::Decided(batch, items) = self.ask().await? else { return Err(unexpected_step()) };
         // Else what this node has is no base for another batch.
