@@ -6,7 +6,7 @@ use super::slot::{Body, Transaction, preference_list};
 use super::{Causality, Consistency, Coordinator, RequestError, Write};
 use crate::fault_injection;
 use crate::peers::{Handled, RequestHandler};
-use crate::replica::{NodeId, ReplicaError};
+use crate::replica::ReplicaError;
 use crate::ring_state::Installed;
 use crate::storage::{StorageError, Submitted};
 use crate::sync;
@@ -42,9 +42,9 @@ impl RequestHandler for Coordinator {
         Box::pin(async move { self.carry_out(request).await.unwrap_or_else(Handled::Done) })
     }
 
-    fn stored(&self, outcome: Result<(), StorageError>, readers: Vec<NodeId>) -> reply::Result {
+    fn stored(&self, outcome: Result<(), StorageError>, answer: Stored) -> reply::Result {
         match outcome {
-            Ok(()) => reply::Result::Stored(Stored { readers }),
+            Ok(()) => reply::Result::Stored(answer),
             Err(_) if fault_injection::is("failed-commit-acknowledged") => {
                 reply::Result::Stored(Stored::default())
             }
@@ -100,7 +100,9 @@ impl Coordinator {
         let answer = match operation {
             Some(Operation::Store(object)) => {
                 let durable = replica.merge(token, &key, object, placement_epoch).await.map_err(refused)?;
-                return Ok(stored(durable, self.readers_for(token.slot(), knows_readers).await));
+                let Hlc(dated_ahead) = replica.dated_ahead(token, &key, placement_epoch).unwrap_or_default();
+                let readers = self.readers_for(token.slot(), knows_readers).await;
+                return Ok(stored(durable, Stored { readers, dated_ahead }));
             }
             Some(Operation::RevokeLeases(_)) => {
                 Box::pin(self.revoke_leases(token.slot(), None)).await;
@@ -116,7 +118,7 @@ impl Coordinator {
                 let (answer, durable) = Box::pin(self.answer_ballot(&ballot, placement_epoch)).await?;
                 match (answer, durable) {
                     // That a batch was accepted is told like that any object was stored.
-                    (Answer::Accepted, durable) => return Ok(stored(durable, Vec::new())),
+                    (Answer::Accepted, durable) => return Ok(stored(durable, Stored::default())),
                     (answer, Some(durable)) => {
                         durable.await.map_err(|error| self.refusal(error.into()))?;
                         Ok(reply::Result::Ballot(answer.encode()))
@@ -173,7 +175,7 @@ impl Coordinator {
         let target = uuid_from("incarnation", &hint.incarnation).map_err(invalid)?;
         let held = self.parts.replica.hints.hold(target, token, key, hint.object).await;
         let held = held.map_err(|error| self.refusal(error))?;
-        Ok(stored(held.filter(|_| !fault_injection::is("hint-counted-before-sync")), Vec::new()))
+        Ok(stored(held.filter(|_| !fault_injection::is("hint-counted-before-sync")), Stored::default()))
     }
 
     /// The objects here that are others than the asker has, once they may be told.
@@ -356,10 +358,10 @@ impl Coordinator {
     }
 }
 
-fn stored(durable: Option<Submitted>, readers: Vec<NodeId>) -> Handled {
+fn stored(durable: Option<Submitted>, answer: Stored) -> Handled {
     match durable {
-        Some(durable) => Handled::Storing(durable, readers),
-        None => Handled::Done(reply::Result::Stored(Stored { readers })),
+        Some(durable) => Handled::Storing(durable, answer),
+        None => Handled::Done(reply::Result::Stored(answer)),
     }
 }
 

@@ -20,6 +20,13 @@ use dynamo::object::{Change, Condition, Context, Expiry, Outcome, Payload, origi
 use std::sync::Arc;
 use tokio::time::timeout;
 
+/// A write that this node has coordinated.
+struct WrittenHere {
+    written: Written,
+    /// Whether a holder has a value with a later timestamp, which may have been answered before this write began.
+    is_too_early: bool,
+}
+
 impl Coordinator {
     /// Coordinates the write here if this node is a replica of the key, else forwards it to one. A replica forwards it too, if another one can
     /// be reached, while its disk is full or it is still being filled: then it does not know what the write replaces.
@@ -87,8 +94,15 @@ impl Coordinator {
         options: Consistency,
         timestamps: &Timestamps,
     ) -> Result<Written, AttemptError> {
-        match self.coordinate_here(installed, key, write, options, timestamps.left(), false).await? {
-            Some(written) => Ok(written),
+        let here = || self.coordinate_here(installed, key, write, options, timestamps.left(), false);
+        let mut written = here().await?;
+        if let Some(WrittenHere { written: Written { existed, .. }, is_too_early: true }) = written {
+            // Once is enough: this node's clock has now passed all that was answered before the write began.
+            written = Box::pin(here()).await.map_err(AttemptError::after_unknown)?;
+            written.iter_mut().for_each(|again| again.written.existed = existed);
+        }
+        match written {
+            Some(WrittenHere { written, .. }) => Ok(written),
             // Boxed, so that a write of a key without transactions is no larger for it.
             None => Box::pin(self.overwrite_in_transaction(installed, key, write, options, timestamps)).await,
         }
@@ -104,7 +118,7 @@ impl Coordinator {
         options: Consistency,
         span: Span,
         despite_transactions: bool,
-    ) -> Result<Option<Written>, AttemptError> {
+    ) -> Result<Option<WrittenHere>, AttemptError> {
         let token = installed.view.token(key);
         let placement_epoch = installed.view.placement_epoch(token);
         let replica = &self.parts.replica;
@@ -148,7 +162,14 @@ impl Coordinator {
         if replica.is_flushed(key, timestamp) {
             return Err(AttemptError::Retry);
         }
-        Ok(Some(written))
+        let dated_ahead = replication.dated_ahead();
+        let is_too_early = dated_ahead > timestamp
+            && write.causality == Causality::Overwrite
+            && !fault_injection::is("dated-ahead-ignored");
+        if is_too_early {
+            replica.observe(dated_ahead);
+        }
+        Ok(Some(WrittenHere { written, is_too_early }))
     }
 
     /// Replaces what transactions have written by another one, so that it comes before or after each of them. Without a
@@ -194,7 +215,7 @@ impl Coordinator {
             {
                 let written = self.coordinate_here(installed, key, write, options, timestamps.left(), true).await;
                 let written = written.map_err(|error| error.after_unknown())?;
-                written.ok_or(AttemptError::Retry)
+                written.map(|here| here.written).ok_or(AttemptError::Retry)
             }
             // The same once more does no harm.
             Err(RequestError::Uncertain(missing)) => {

@@ -13,6 +13,7 @@ use crate::storage::{OnDurable, StorageError, Submitted};
 use annulus_proto::uuid_bytes;
 use annulus_proto::v1::{Hint, RevokeLeases, Stored, reply, request::Operation};
 use bytes::Bytes;
+use dynamo::hlc::Hlc;
 use dynamo::preference::MemberIndex;
 use dynamo::quorum::{Outcome, Progress, WriteQuorum};
 use dynamo::token::Token;
@@ -51,6 +52,7 @@ struct State {
     /// How many fallbacks were needed so far.
     fallbacks: usize,
     failures: Vec<(MemberIndex, String)>,
+    dated_ahead: Hlc,
     /// How many times something is yet to be heard.
     awaited: usize,
     /// The client's task, while it waits.
@@ -60,7 +62,7 @@ struct State {
 /// What came of one message.
 enum Arrival {
     /// The member has the object durably, and has granted read leases to these.
-    Stored { member: MemberIndex, readers: Vec<NodeId> },
+    Stored { member: MemberIndex, readers: Vec<NodeId>, dated_ahead: Hlc },
     /// The member has revoked them.
     LeasesRevoked(MemberIndex),
     /// The fallback has a hint for the target durably.
@@ -99,6 +101,7 @@ impl Replication {
             covered: Vec::new(),
             fallbacks: 0,
             failures: Vec::new(),
+            dated_ahead: Hlc::default(),
             awaited: 0,
             client: None,
         };
@@ -139,6 +142,11 @@ impl Replication {
         outcome.unwrap_or(Err(RequestError::TimedOut(limits.request_timeout)))
     }
 
+    /// The latest timestamp of the key that was [ahead](crate::replica::Replica::dated_ahead) at a holder which has answered.
+    pub(super) fn dated_ahead(&self) -> Hlc {
+        self.state.lock().dated_ahead
+    }
+
     async fn outcome(&self) -> Result<(), RequestError> {
         poll_fn(|cx| {
             let mut state = self.state.lock();
@@ -159,7 +167,8 @@ impl Replication {
         let mut state = self.state.lock();
         state.awaited -= 1;
         match arrival {
-            Arrival::Stored { member, readers } => {
+            Arrival::Stored { member, readers, dated_ahead } => {
+                state.dated_ahead = state.dated_ahead.max(dated_ahead);
                 if fault_injection::is("quorum-counts-a-node-twice")
                     && let Some(&other) = state.quorum.missing().iter().find(|other| **other != member)
                 {
@@ -327,7 +336,7 @@ impl Replication {
 
     fn stored_here(&self, member: MemberIndex) -> Arrival {
         let readers = self.coordinator.parts.replica.read_leases.readers(self.token.slot(), Instant::now());
-        Arrival::Stored { member, readers }
+        Arrival::Stored { member, readers, dated_ahead: Hlc::default() }
     }
 
     /// Finds fallbacks for members that have not answered for longer than one replica may take.
@@ -423,7 +432,9 @@ impl Arrival {
     /// What came of sending the object to a member.
     fn of_store(member: MemberIndex, answer: Answer) -> Self {
         match answer {
-            Ok(reply::Result::Stored(Stored { readers })) => Self::Stored { member, readers },
+            Ok(reply::Result::Stored(Stored { readers, dated_ahead })) => {
+                Self::Stored { member, readers, dated_ahead: Hlc(dated_ahead) }
+            }
             Ok(reply::Result::StaleEpoch(stale)) => Self::RingChanged { member, epoch: stale.epoch },
             Ok(reply::Result::Failure(failure)) => Self::Failed { member, why: failure.message },
             Ok(_) => Self::Failed { member, why: PeerError::Protocol.to_string() },

@@ -5,11 +5,11 @@ use super::client::BATCH_BYTES_MAX;
 use super::frames::{FrameReader, FrameWriter, greeting, with_ring};
 use super::health::{HEARTBEAT, Idle, IdleTimeout, SILENCE_MAX};
 use crate::net::BoxedIo;
-use crate::replica::{NodeId, OperationGuard};
+use crate::replica::OperationGuard;
 use crate::storage::{StorageError, Submitted};
 use crate::ticker::Beats;
 use annulus_proto::uuid_from;
-use annulus_proto::v1::{Frame, Reply, Request, reply, request::Operation};
+use annulus_proto::v1::{Frame, Reply, Request, Stored, reply, request::Operation};
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
@@ -34,16 +34,16 @@ pub trait RequestHandler: Send + Sync + 'static {
     /// Carries out one request. Everything up to the first wait happens in the order of the frame.
     fn handle(self: Arc<Self>, request: Request) -> BoxFuture<'static, Handled>;
 
-    /// The answer to a request whose object was being stored, with the nodes that have read leases on it.
-    fn stored(&self, outcome: Result<(), StorageError>, readers: Vec<NodeId>) -> reply::Result;
+    /// The answer to a request whose object was being stored: `answer`, unless that has failed.
+    fn stored(&self, outcome: Result<(), StorageError>, answer: Stored) -> reply::Result;
 }
 
 /// What came of a request.
 pub enum Handled {
     /// Its answer.
     Done(reply::Result),
-    /// Its object is queued; it is answered when that is durable, with the nodes that have read leases on it.
-    Storing(Submitted, Vec<NodeId>),
+    /// Its object is queued; it is answered so when that is durable.
+    Storing(Submitted, Stored),
 }
 
 /// Serves the streams of peers.
@@ -296,7 +296,7 @@ impl Session {
                         done_bytes = 0;
                     }
                 }
-                Some(Handled::Storing(submitted, readers)) => durable.push((id, submitted, readers)),
+                Some(Handled::Storing(submitted, answer)) => durable.push((id, submitted, answer)),
                 None if stores => to_store.push((id, handled)),
                 None => waiting.push((id, handled)),
             }
@@ -325,7 +325,7 @@ impl Session {
                     frame
                 }
             };
-            for (id, mut durable, readers) in frame.durable {
+            for (id, mut durable, answer) in frame.durable {
                 let outcome = match (&mut durable).now_or_never() {
                     Some(outcome) => outcome,
                     None => {
@@ -333,7 +333,7 @@ impl Session {
                         durable.await
                     }
                 };
-                replies.push(Reply { id, result: Some(self.handler.stored(outcome, readers)) });
+                replies.push(Reply { id, result: Some(self.handler.stored(outcome, answer)) });
             }
         }
     }
@@ -344,7 +344,7 @@ impl Session {
         let answers = waiting.into_iter().map(|(id, handled)| async move {
             let result = match handled.await {
                 Handled::Done(result) => result,
-                Handled::Storing(submitted, readers) => handler.stored(submitted.await, readers),
+                Handled::Storing(submitted, answer) => handler.stored(submitted.await, answer),
             };
             Reply { id, result: Some(result) }
         });
@@ -396,7 +396,7 @@ type Waiting = (u64, BoxFuture<'static, Handled>);
 
 /// Requests of one frame whose objects become durable, in the order of the commit queue.
 struct Storing {
-    durable: Vec<(u64, Submitted, Vec<NodeId>)>,
+    durable: Vec<(u64, Submitted, Stored)>,
     _frame_guard: FrameGuard,
 }
 

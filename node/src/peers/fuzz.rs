@@ -92,7 +92,10 @@ fn request(noise: &mut Noise) -> Request {
 
 fn reply(noise: &mut Noise) -> Reply {
     let result = match noise.below(6) {
-        0 => reply::Result::Stored(Stored { readers: (0..noise.below(3)).map(|_| noise.any()).collect() }),
+        0 => reply::Result::Stored(Stored {
+            readers: (0..noise.below(3)).map(|_| noise.any()).collect(),
+            dated_ahead: noise.number(),
+        }),
         1 => reply::Result::Found(Found {
             objects: (0..noise.below(3))
                 .map(|_| found::Object { at: noise.below(9) as u32, object: bytes(noise) })

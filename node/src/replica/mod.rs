@@ -8,6 +8,7 @@
 //! [`Replica::failed_commits`] before it reads, and begins anew if that number has grown afterwards.
 
 mod actors;
+mod ahead;
 mod changes;
 mod counters;
 mod flushed;
@@ -44,6 +45,7 @@ use crate::fault_injection;
 use crate::ring_state::{Installed, RingState};
 use crate::storage::{ActorIds, Change, Committer, Engine, EngineError, StorageError};
 use actors::Actors;
+use ahead::Ahead;
 use annulus_redis::store::ObjectBounds;
 use bytes::Bytes;
 use dynamo::hlc::{Clock, Hlc, Span};
@@ -86,6 +88,7 @@ pub struct Replica {
     leaves: Arc<Leaves>,
     grace_period: Arc<GracePeriod>,
     clock: Mutex<Clock>,
+    ahead: Ahead,
     wall: WallClock,
     siblings_max: usize,
     siblings_refused: AtomicU64,
@@ -218,6 +221,7 @@ impl Replica {
             leaves,
             grace_period: Arc::default(),
             clock: Mutex::new(clock),
+            ahead: Ahead::default(),
             wall,
             siblings_max: limits.siblings_max,
             siblings_refused: AtomicU64::new(0),
@@ -419,6 +423,7 @@ impl Replica {
     pub fn observe(&self, timestamp: Hlc) {
         let wall = if fault_injection::is("clock-jump-accepted") { timestamp.millis() } else { self.now_ms() };
         self.clock.lock().observe(timestamp, wall);
+        self.ahead.note(timestamp, wall);
     }
 
     fn observe_object(&self, object: &Object) {

@@ -225,6 +225,7 @@ impl Replica {
         let wall = self.now_ms();
         let newest = before.and_then(Object::max_timestamp).max(undecided);
         let timestamp = next_within(&mut self.clock.lock(), wall, newest, span)?;
+        self.ahead.note(timestamp, wall);
         let value = Value { timestamp, expires_at_ms: write.expires_at_ms, payload: write.payload.clone() };
         let actor = self.actors.of(token, before);
         let empty = Object::default();

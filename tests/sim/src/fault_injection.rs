@@ -80,6 +80,7 @@ pub const BUGS: &[Bug] = &[
     bug("clock-jump-accepted", CLOCKS),
     bug("until-ignored", ANSWERED),
     bug("repeated-at-once", ANSWERED),
+    bug("dated-ahead-ignored", ANSWERED),
     bug("context-write-sent-again", ANSWERED),
     bug("flushed-value-changed", ANSWERED),
     bug("flush-not-passed-on", ANSWERED),

@@ -174,7 +174,7 @@ impl Holder {
         Box::pin(async move {
             match coordinator.clone().handle(request).await {
                 Handled::Done(result) => result,
-                Handled::Storing(submitted, readers) => coordinator.stored(submitted.await, readers),
+                Handled::Storing(submitted, answer) => coordinator.stored(submitted.await, answer),
             }
         })
     }

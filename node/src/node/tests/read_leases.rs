@@ -38,7 +38,7 @@ async fn with_leases() -> (Holder, Asked) {
         Box::pin(async move {
             match operation {
                 Operation::Store(_) if u128::from(READER) == from => std::future::pending().await,
-                Operation::Store(_) => reply::Result::Stored(Stored { readers: vec![READER] }),
+                Operation::Store(_) => reply::Result::Stored(Stored { readers: vec![READER], dated_ahead: 0 }),
                 operation => all_the_same(&operation).unwrap_or_else(|| reply::Result::Stored(Stored::default())),
             }
         })
@@ -193,7 +193,7 @@ async fn coordinators_are_told_of_readers_or_answered_once_there_are_none() {
         let operation = Some(Operation::Store(object(&["value", value])));
         holder.send(Request { id: 1, key: key.clone(), placement_epoch, knows_readers, operation })
     };
-    assert_eq!(store(true, "new").await, reply::Result::Stored(Stored { readers: vec![READER] }));
+    assert_eq!(store(true, "new").await, reply::Result::Stored(Stored { readers: vec![READER], dated_ahead: 0 }));
     // An earlier release would count this copy at once.
     assert_eq!(store(false, "newer").await, reply::Result::Stored(Stored::default()));
     assert!(asked.lock().contains(&Operation::DropLease(slot.into())), "{:?}", asked.lock());

@@ -1,14 +1,14 @@
 //! Writes that several nodes are asked for, one after the other: the first may carry them out when later ones have been answered.
 
 use super::late::{Answering, with_peers, with_peers_that};
-use super::{NOW_MS, TIMEOUT};
+use super::{NOW_MS, TIMEOUT, ballot_number, with_value};
 use annulus_proto::v1::{
-    Coordinate, Coordinated, Failure, Request, coordinate, failure, reply, request::Operation,
+    Coordinate, Coordinated, Failure, Request, Stored, coordinate, failure, reply, request::Operation,
 };
 use annulus_redis::store::{Causality, Consistency, KeyValue, RequestError, Write, Written};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
-use dynamo::object::{Change, Context, Payload};
+use dynamo::object::{Change, Context, Object, Payload};
 use parking_lot::Mutex;
 use std::sync::Arc;
 
@@ -89,4 +89,39 @@ async fn what_comes_late_writes_nothing() {
     assert_eq!(change(1).await.unwrap(), dynamo::object::Outcome::Number(2));
     assert!(matches!(write(NOW_MS + 2000).await, Ok(reply::Result::Coordinated(_))), "in time");
     assert_eq!(change(1).await.unwrap(), dynamo::object::Outcome::Number(10));
+}
+
+/// The others have followed a repeated write ahead while this node was away, and have answered a write of the key since.
+#[tokio::test]
+async fn a_node_that_has_missed_a_value_from_ahead_writes_once_more() {
+    let (ahead, stores) = (Hlc::from_wall(NOW_MS + 2000), Arc::new(Mutex::new(0)));
+    let counted = stores.clone();
+    let holder = with_peers_that(Arc::new(move |_, _| {
+        *counted.lock() += 1;
+        // Others go on writing.
+        let dated_ahead = ahead.plus_ms(*counted.lock() / 3).0;
+        Box::pin(async move { reply::Result::Stored(Stored { dated_ahead, ..Stored::default() }) })
+    }))
+    .await;
+    let payload = Payload::Bytes(Bytes::from_static(b"later"));
+    let write = Write { payload, expires_at_ms: None, causality: Causality::Overwrite };
+    let written = holder.coordinator.put(Bytes::from_static(b"key"), write, Consistency::default()).await;
+    assert!(written.unwrap().timestamp > ahead);
+    assert!(*stores.lock() <= 4, "twice to two holders");
+}
+
+#[tokio::test]
+async fn a_holder_tells_only_of_values_that_were_ahead() {
+    let (holder, _) = with_peers().await;
+    let store = async |key, node, ms| {
+        let object = with_value(&Object::default(), ballot_number(node).actor, Hlc::from_wall(ms), "value");
+        match holder.ask_about(key, Operation::Store(object.encode())).await {
+            reply::Result::Stored(stored) => Hlc(stored.dated_ahead).millis(),
+            other => panic!("{other:?}"),
+        }
+    };
+    store("a", 8, NOW_MS + 1).await;
+    assert_eq!(store("a", 9, NOW_MS).await, 0, "both were written at once");
+    store("b", 8, NOW_MS + 2000).await;
+    assert_eq!(store("b", 9, NOW_MS).await, NOW_MS + 2000);
 }
