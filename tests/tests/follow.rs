@@ -2,6 +2,7 @@
 
 use crate::backup::{as_guest, connect, everything, fill, guest, guest_with, report, set_all};
 use annulus_tests::kvc::sibling_binary;
+use annulus_tests::promise::{Held, Writers, rounds};
 use annulus_tests::ring::{Ring, signal};
 use anyhow::{Context, ensure};
 use nix::sys::signal::Signal;
@@ -12,17 +13,12 @@ use std::net::TcpStream;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 /// As the operator says it while clients are kept out.
 const ANEW: [(&str, &str); 1] = [("ANNULUS_RESTORE_ANEW", "true")];
 
-/// Clients that write, each its own keys in so many hash slots, and what they send at once: of one slot, which nodes write together. All of
-/// them send some 1,100 changes in a second, if nodes keep up.
-const WRITERS: usize = 4;
-const SLOTS_EACH: usize = 8;
-const KEYS_EACH: usize = 400;
-const AT_ONCE: usize = 50;
+/// Between two backups.
 const PAUSE: Duration = Duration::from_millis(180);
 
 /// The program that has a ring follow the backups in a folder.
@@ -237,73 +233,6 @@ fn from_any_state_any_backup_makes_both_equal() -> anyhow::Result<()> {
     other.stop()
 }
 
-fn now_ms() -> anyhow::Result<u64> {
-    Ok(u64::try_from(SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis())?)
-}
-
-/// What was done to a key, one after the other.
-#[derive(Clone, Debug, Default)]
-struct History(Vec<Change>);
-
-#[derive(Clone, Debug)]
-struct Change {
-    /// `None`: it was deleted.
-    value: Option<String>,
-    answered_ms: Option<u64>,
-}
-
-impl History {
-    /// Whether a key may hold this in a cluster that has everything which was answered before a time.
-    fn allows(&self, found: Option<&String>, up_to_ms: u64) -> bool {
-        let is_in = |change: &Change| change.answered_ms.is_some_and(|at| at < up_to_ms);
-        match self.0.iter().rposition(is_in) {
-            Some(last) => self.0[last..].iter().any(|change| change.value.as_ref() == found),
-            None => found.is_none() || self.0.iter().any(|change| change.value.as_ref() == found),
-        }
-    }
-}
-
-/// Writes pairs of keys, both in one transaction, and deletes some, until the ring is gone.
-fn write(ring: &Ring, writer: usize) -> anyhow::Result<Vec<History>> {
-    let mut client = connect(ring, u16::try_from(writer % 3)?)?;
-    let mut histories = vec![History::default(); KEYS_EACH];
-    let (mut random, begun) = (u64::try_from(writer)? + 1, Instant::now());
-    for round in 0_u32.. {
-        let slot = usize::try_from(round)? % SLOTS_EACH;
-        let mut pipe = redis::pipe();
-        let mut changed = Vec::new();
-        for _ in 0..AT_ONCE {
-            random = random.wrapping_mul(0x5851_F42D_4C95_7F2D).wrapping_add(1);
-            let key = usize::try_from(random >> 33)? % (KEYS_EACH / SLOTS_EACH) * SLOTS_EACH + slot;
-            let is_deleted = random >> 62 == 0;
-            let name = name_of(writer, key);
-            let value = (!is_deleted).then(|| format!("{round}:{random}"));
-            pipe.cmd("MULTI").ignore();
-            match &value {
-                Some(value) => {
-                    pipe.set(format!("{name}:a"), value).ignore().set(format!("{name}:b"), value).ignore()
-                }
-                None => pipe.del(&[format!("{name}:a"), format!("{name}:b")]).ignore(),
-            };
-            pipe.cmd("EXEC").ignore();
-            histories[key].0.push(Change { value, answered_ms: None });
-            changed.push((key, histories[key].0.len() - 1));
-        }
-        if pipe.exec(&mut client).is_err() {
-            return Ok(histories);
-        }
-        let answered_ms = Some(now_ms()?);
-        changed.into_iter().for_each(|(key, at)| histories[key].0[at].answered_ms = answered_ms);
-        std::thread::sleep((PAUSE * (round + 1)).saturating_sub(begun.elapsed()));
-    }
-    Ok(histories)
-}
-
-/// What the two keys of a pair begin with.
-fn name_of(writer: usize, key: usize) -> String {
-    format!("{{{writer}:{}}}:{key}", key % SLOTS_EACH)
-}
-
 /// Makes one backup after the other until the region is gone, and has another cluster write beside them.
 fn back_up(ring: &Ring, folder: &Path, is_followed: &AtomicBool, is_gone: &AtomicBool) -> anyhow::Result<()> {
     let url = format!("file://{}", folder.display());
@@ -367,11 +296,7 @@ fn ms_of(time: &serde_json::Value) -> anyhow::Result<u64> {
 /// A region is lost in the middle of everything, and the other one keeps its promise. `FOLLOW_ROUNDS`: how often.
 #[test]
 fn whoever_takes_over_has_all_that_was_answered_before_the_time_that_it_had_told() -> anyhow::Result<()> {
-    let rounds = std::env::var("FOLLOW_ROUNDS").map_or(Ok(2), |rounds| rounds.parse())?;
-    for round in 1..=rounds {
-        lose_a_region(round)?;
-    }
-    Ok(())
+    (1..=rounds()?).try_for_each(lose_a_region)
 }
 
 fn lose_a_region(round: u32) -> anyhow::Result<()> {
@@ -382,16 +307,8 @@ fn lose_a_region(round: u32) -> anyhow::Result<()> {
     let pids = (0..3).map(|node| ring.pid_of(node)).collect::<Result<Vec<_>, _>>()?;
     let (follower, is_gone) = (Follower::start(&other, &url)?, AtomicBool::new(false));
     let is_followed = AtomicBool::new(false);
-    let begun = Instant::now();
-    let (told, histories, seconds) = std::thread::scope(|scope| {
-        let writers: Vec<_> = (0..WRITERS)
-            .map(|writer| {
-                scope.spawn({
-                    let ring = &ring;
-                    move || write(ring, writer)
-                })
-            })
-            .collect();
+    let writers = Writers::start(&[0, 1, 2].map(|node| ring.address(node)))?;
+    let (told, written) = std::thread::scope(|scope| {
         let backups = scope.spawn(|| back_up(&ring, folder.path(), &is_followed, &is_gone));
         let told = follower.wait("the first backup", |said| said["upTo"].is_string());
         is_followed.store(true, SeqCst);
@@ -401,16 +318,13 @@ fn lose_a_region(round: u32) -> anyhow::Result<()> {
         }
         std::thread::sleep(Duration::from_millis(rand::random_range(0..20_000)));
         is_gone.store(true, SeqCst);
-        let seconds = begun.elapsed().as_secs_f64();
         for pid in std::iter::once(i32::try_from(ring.supervisor.id())?).chain(pids) {
             signal(pid, Signal::SIGKILL)?;
         }
-        let panicked = |_| anyhow::anyhow!("a thread panicked");
-        backups.join().map_err(panicked)??;
-        let histories: Vec<Vec<History>> =
-            writers.into_iter().map(|writer| writer.join().map_err(panicked)?).collect::<anyhow::Result<_>>()?;
+        let written = writers.end()?;
+        backups.join().map_err(|_| anyhow::anyhow!("the backups panicked"))??;
         told?;
-        anyhow::Ok((follower.progress()?, histories, seconds))
+        anyhow::Ok((follower.progress()?, written))
     })?;
     drop(follower);
 
@@ -420,35 +334,12 @@ fn lose_a_region(round: u32) -> anyhow::Result<()> {
     ensure!(up_to_ms >= told_ms, "it has gone back from {told_ms} to {up_to_ms}");
     let newest = newest_backup(folder.path())?;
     ensure!(report(&done)?["upTo"] == newest.as_str(), "{newest} is complete, and {done:?}");
-    let changes: usize = histories.iter().flatten().map(|history| history.0.len()).sum();
-    println!(
-        "round {round}: {:.0} changes a second; taken over with all before {}",
-        f64::from(u32::try_from(changes)?) / seconds,
-        report(&done)?["upTo"]
-    );
-    check_promise(&mut connect(&other, 0)?, &histories, up_to_ms)?;
+    println!("round {round}: {:.0} changes a second; taken over with all before {newest}", written.rate);
+    written.check(&Held::read(&mut connect(&other, 0)?)?, up_to_ms)?;
     ensure!(
         std::fs::read_dir(folder.path())?
             .flatten()
             .any(|file| file.file_name().to_string_lossy().starts_with("taken-over-"))
     );
     other.stop()
-}
-
-/// Holds what a cluster has against what was answered before a time.
-fn check_promise(client: &mut Connection, histories: &[Vec<History>], up_to_ms: u64) -> anyhow::Result<()> {
-    let mut wrong = Vec::new();
-    for (writer, histories) in histories.iter().enumerate() {
-        let names = (0..KEYS_EACH).flat_map(|key| ["a", "b"].map(|one| format!("{}:{one}", name_of(writer, key))));
-        let found: Vec<Value> = client.mget(names.collect::<Vec<_>>())?;
-        for (key, (history, found)) in histories.iter().zip(found.chunks(2)).enumerate() {
-            let found: Vec<Option<String>> =
-                found.iter().map(redis::from_redis_value_ref).collect::<Result<_, _>>()?;
-            if found[0] != found[1] || !history.allows(found[0].as_ref(), up_to_ms) {
-                wrong.push(format!("{writer}:{key} holds {found:?}"));
-            }
-        }
-    }
-    ensure!(wrong.is_empty(), "{} keys are wrong, such as {:?}", wrong.len(), &wrong[..wrong.len().min(5)]);
-    Ok(())
 }

@@ -124,7 +124,7 @@ async fn what_was_lost_comes_back_from_the_last_backup_before() -> anyhow::Resul
 }
 
 /// Whether the backup of this name is complete. One that failed is none, so the test ends with the status that says why.
-fn backed_up(cluster: &KeyValueCluster, name: &str) -> bool {
+pub fn backed_up(cluster: &KeyValueCluster, name: &str) -> bool {
     let backup = cluster.status.as_ref().and_then(|status| status.backup.as_ref());
     let done = backup.and_then(|backup| backup.last_success.as_ref());
     done.is_some_and(|done| done.phase == JobPhase::Succeeded && done.name.as_deref() == Some(name))

@@ -113,21 +113,27 @@ pub async fn verify(addresses: &[String], workload: Workload, failures: Failures
 
 /// Process id, on this machine, of the node in a pod. Works where the kubelet runs on this machine.
 pub async fn node_process(kvc: &Kvc, pod: &str) -> anyhow::Result<i32> {
+    let of_pod =
+        |words: &str| words.contains(&format!("--name {pod} ")) || words.contains(&format!("POD_NAME={pod} "));
+    let found = processes(kvc).await?.into_iter().find(|(_, words)| of_pod(words));
+    found.map(|(pid, _)| pid).with_context(|| format!("no process of {pod} runs on this machine"))
+}
+
+/// The nodes of a cluster and the programs of its Jobs that run on this machine: their process ids, with arguments and environment.
+pub async fn processes(kvc: &Kvc) -> anyhow::Result<Vec<(i32, String)>> {
     let uid = kvc.get().await?.metadata.uid.context("the cluster has no UID")?;
+    let mut found = Vec::new();
     for entry in std::fs::read_dir("/proc")? {
         let path = entry?.path();
         let Some(pid) = path.file_name().and_then(|name| name.to_str()).and_then(|name| name.parse().ok()) else {
             continue;
         };
-        let Ok(command) = std::fs::read(path.join("cmdline")) else { continue };
-        let command = String::from_utf8_lossy(&command).replace('\0', " ");
-        let environment = std::fs::read(path.join("environ")).unwrap_or_default();
-        let environment = String::from_utf8_lossy(&environment).into_owned();
-        let of_pod =
-            command.contains(&format!("--name {pod} ")) || environment.contains(&format!("POD_NAME={pod}\0"));
-        if command.contains("annulus-node") && command.contains(&uid) && of_pod {
-            return Ok(pid);
+        let read =
+            |file| String::from_utf8_lossy(&std::fs::read(path.join(file)).unwrap_or_default()).replace('\0', " ");
+        let command = read("cmdline");
+        if command.contains("annulus-node") && command.contains(&uid) {
+            found.push((pid, command + &read("environ")));
         }
     }
-    anyhow::bail!("no process of {pod} runs on this machine")
+    Ok(found)
 }

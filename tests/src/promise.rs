@@ -1,0 +1,190 @@
+//! What a cluster promises that takes over from another one: writers that note when each change was answered, and the check of what is
+//! left against that.
+
+use anyhow::{anyhow, ensure};
+use redis::{Commands, Connection};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+/// Clients that write, each its own keys in so many hash slots, and what they send at once: of one slot, which nodes write together. All of
+/// them send some 1,100 changes in a second, if nodes keep up.
+const WRITERS: usize = 4;
+const SLOTS_EACH: usize = 8;
+const KEYS_EACH: usize = 400;
+const AT_ONCE: usize = 50;
+const PAUSE: Duration = Duration::from_millis(180);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Clients that write pairs of keys, both in one transaction, and delete some, until their cluster is gone or they are dropped.
+pub struct Writers {
+    threads: Vec<JoinHandle<anyhow::Result<Vec<History>>>>,
+    stop: Arc<AtomicBool>,
+    begun: Instant,
+}
+
+/// What the writers have done.
+pub struct Written {
+    /// By writer and pair.
+    histories: Vec<Vec<History>>,
+    /// Changes that were answered in a second.
+    pub rate: f64,
+}
+
+/// What the keys of all writers hold in a cluster.
+pub struct Held(Vec<Vec<Option<String>>>);
+
+/// What was done to a pair, one after the other.
+#[derive(Clone, Debug, Default)]
+struct History(Vec<Change>);
+
+#[derive(Clone, Debug)]
+struct Change {
+    /// `None`: it was deleted.
+    value: Option<String>,
+    answered_ms: Option<u64>,
+}
+
+/// How many regions are to be lost: `FOLLOW_ROUNDS`, or two.
+///
+/// # Errors
+/// When that is no number.
+pub fn rounds() -> anyhow::Result<u32> {
+    Ok(std::env::var("FOLLOW_ROUNDS").map_or(Ok(2), |rounds| rounds.parse())?)
+}
+
+/// Milliseconds since 1970.
+///
+/// # Errors
+/// When the clock is before that.
+pub fn now_ms() -> anyhow::Result<u64> {
+    Ok(u64::try_from(SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis())?)
+}
+
+/// Connects to `address` or `user:password@address`.
+///
+/// # Errors
+/// When nothing answers there.
+pub fn connect(address: &str) -> anyhow::Result<Connection> {
+    let client = redis::Client::open(format!("redis://{address}/"))?;
+    let connection = client.get_connection_with_timeout(Duration::from_secs(10))?;
+    connection.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
+    Ok(connection)
+}
+
+impl Writers {
+    /// Starts them, in a cluster that has none of their keys.
+    ///
+    /// # Errors
+    /// When nothing answers at an address.
+    pub fn start(addresses: &[String]) -> anyhow::Result<Self> {
+        let mut writers = Self { threads: Vec::new(), stop: Arc::default(), begun: Instant::now() };
+        for (writer, address) in addresses.iter().cycle().take(WRITERS).enumerate() {
+            let (client, stop) = (connect(address)?, writers.stop.clone());
+            writers.threads.push(std::thread::spawn(move || write(client, writer, &stop)));
+        }
+        Ok(writers)
+    }
+
+    /// Waits until all have ended.
+    ///
+    /// # Errors
+    /// When one has failed.
+    pub fn end(mut self) -> anyhow::Result<Written> {
+        let seconds = self.begun.elapsed().as_secs_f64();
+        self.stop.store(true, SeqCst);
+        let ended =
+            self.threads.drain(..).map(|thread| thread.join().map_err(|_| anyhow!("a writer panicked"))?);
+        let histories: Vec<Vec<History>> = ended.collect::<anyhow::Result<_>>()?;
+        let changes = histories.iter().flatten().flat_map(|history| &history.0);
+        let answered = u32::try_from(changes.filter(|change| change.answered_ms.is_some()).count())?;
+        Ok(Written { histories, rate: f64::from(answered) / seconds })
+    }
+}
+
+impl Drop for Writers {
+    fn drop(&mut self) {
+        self.stop.store(true, SeqCst);
+    }
+}
+
+impl Held {
+    /// Reads all keys.
+    ///
+    /// # Errors
+    /// When they cannot be read.
+    pub fn read(client: &mut Connection) -> anyhow::Result<Self> {
+        let names = |writer| (0..KEYS_EACH).flat_map(|key| names_of(writer, key)).collect::<Vec<_>>();
+        Ok(Self((0..WRITERS).map(|writer| client.mget(names(writer))).collect::<Result<_, _>>()?))
+    }
+}
+
+impl Written {
+    /// Holds what a cluster has against what was answered before a time.
+    ///
+    /// # Errors
+    /// With some keys that break the promise.
+    pub fn check(&self, held: &Held, up_to_ms: u64) -> anyhow::Result<()> {
+        let mut wrong = Vec::new();
+        for (writer, (histories, found)) in self.histories.iter().zip(&held.0).enumerate() {
+            for (key, (history, found)) in histories.iter().zip(found.chunks(2)).enumerate() {
+                if found[0] != found[1] || !history.allows(found[0].as_ref(), up_to_ms) {
+                    wrong.push(format!("{writer}:{key} holds {found:?}"));
+                }
+            }
+        }
+        ensure!(wrong.is_empty(), "{} keys are wrong, such as {:?}", wrong.len(), &wrong[..wrong.len().min(5)]);
+        Ok(())
+    }
+}
+
+impl History {
+    /// Whether a key may hold this in a cluster that has everything which was answered before a time.
+    fn allows(&self, found: Option<&String>, up_to_ms: u64) -> bool {
+        let is_in = |change: &Change| change.answered_ms.is_some_and(|at| at < up_to_ms);
+        match self.0.iter().rposition(is_in) {
+            Some(last) => self.0[last..].iter().any(|change| change.value.as_ref() == found),
+            None => found.is_none() || self.0.iter().any(|change| change.value.as_ref() == found),
+        }
+    }
+}
+
+fn write(mut client: Connection, writer: usize, stop: &AtomicBool) -> anyhow::Result<Vec<History>> {
+    let mut histories = vec![History::default(); KEYS_EACH];
+    let (mut random, begun) = (u64::try_from(writer)? + 1, Instant::now());
+    for round in (0_u32..).take_while(|_| !stop.load(SeqCst)) {
+        let slot = usize::try_from(round)? % SLOTS_EACH;
+        let mut pipe = redis::pipe();
+        let mut changed = Vec::new();
+        for _ in 0..AT_ONCE {
+            random = random.wrapping_mul(0x5851_F42D_4C95_7F2D).wrapping_add(1);
+            let key = usize::try_from(random >> 33)? % (KEYS_EACH / SLOTS_EACH) * SLOTS_EACH + slot;
+            let is_deleted = random >> 62 == 0;
+            let names = names_of(writer, key);
+            let value = (!is_deleted).then(|| format!("{round}:{random}"));
+            pipe.cmd("MULTI");
+            match &value {
+                Some(value) => pipe.set(&names[0], value).set(&names[1], value),
+                None => pipe.del(&names),
+            };
+            pipe.cmd("EXEC");
+            histories[key].0.push(Change { value, answered_ms: None });
+            changed.push((key, histories[key].0.len() - 1));
+        }
+        let answered_ms = match pipe.exec(&mut client) {
+            Ok(()) => Some(now_ms()?),
+            // The cluster has answered with an error, so it is still there.
+            Err(error) if !error.is_io_error() && !error.is_unrecoverable_error() => None,
+            Err(_) => break,
+        };
+        changed.into_iter().for_each(|(key, at)| histories[key].0[at].answered_ms = answered_ms);
+        std::thread::sleep((PAUSE * (round + 1)).saturating_sub(begun.elapsed()));
+    }
+    Ok(histories)
+}
+
+/// The two keys of a pair.
+fn names_of(writer: usize, key: usize) -> [String; 2] {
+    ["a", "b"].map(|one| format!("{{{writer}:{}}}:{key}:{one}", key % SLOTS_EACH))
+}
