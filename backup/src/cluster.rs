@@ -27,6 +27,15 @@ pub trait Cluster: Send + Sync + 'static {
         slots: RangeInclusive<u16>,
     ) -> Result<Box<dyn Pages>, String>;
 
+    /// See [`Backups::begin`](annulus_redis::Backups::begin).
+    async fn begin_backup(&self) -> Result<u64, String>;
+
+    /// See [`Backups::renew`](annulus_redis::Backups::renew).
+    async fn renew_backup(&self, number: u64) -> Result<bool, String>;
+
+    /// See [`Backups::end`](annulus_redis::Backups::end).
+    async fn end_backup(&self, number: u64) -> Result<(), String>;
+
     /// The time, in milliseconds since 1970.
     fn now_ms(&self) -> u64;
 }

@@ -8,6 +8,7 @@ use crate::keep::{Keep, Sorted};
 use crate::manifest::{backups, is_of_backup, name_at, rfc3339, unfinished};
 use crate::progress::{Phase, Progress};
 use crate::reader::{LOOK_PAUSE, Reader, no_ring, span_slots};
+use crate::under_way::{self, UNKNOWN_TO_NODES};
 use crate::{Error, Folder, Manifest};
 use annulus_redis::rdb::Piece;
 use dynamo::ring::Ring;
@@ -106,27 +107,38 @@ pub async fn create(
     let encrypted_for = options.recipient.map(|recipient| recipient.to_string());
     let begun = begun.filter(|begun| begun.cluster == id && begun.encrypted_for == encrypted_for);
     let begun = if is_left(&folder, now_ms).await? { None } else { begun };
-    let manifest = begun.unwrap_or_else(|| Manifest { encrypted_for, ..Manifest::begin(&name, id, now_ms) });
-    let manifest = Manifest { data, ..manifest };
+    let reader = Arc::new(Reader::new(cluster.clone(), options.bytes_per_second, options.wait_max));
+    let bytes = reader.wait_for_holders(progress).await?;
+    let manifest = match begun {
+        Some(begun) if under_way::goes_on(&*cluster, begun.number).await? => begun,
+        _ => {
+            let number = under_way::begin(&*cluster).await;
+            Manifest { encrypted_for, number, ..Manifest::begin(&name, id, now_ms) }
+        }
+    };
     let after_loss = options.after_loss || manifest.after_loss;
     let (run, lost_at) = (options.run.clone(), options.lost_at.clone().or(manifest.lost_at.clone()));
-    let manifest = Manifest { attempt, run, name: name.clone(), after_loss, lost_at, ..manifest };
+    let manifest = Manifest { data, attempt, run, name: name.clone(), after_loss, lost_at, ..manifest };
     tracing::info!(name, first_slot = manifest.next_slot, "making a backup");
-    let reader = Arc::new(Reader::new(cluster, options.bytes_per_second, options.wait_max));
-    let bytes = reader.wait_for_holders(progress).await?;
     if let Err(error) = remove_left(to, id, now_ms).await {
         tracing::warn!(%error, "what earlier backups have left unfinished was not removed");
     }
     progress.update(|report| (report.phase, report.message) = (Phase::Running, String::new()));
-    let manifest = match write_all(&reader, &folder, manifest, options, bytes, progress).await {
-        Err(error) if error.lacks_room() => return Err(without_room(&folder, &error).await),
-        written => written?,
+    let number = manifest.number;
+    let written = match write_all(&reader, &folder, manifest, options, bytes, progress).await {
+        Err(error) if error.lacks_room() => Err(without_room(&folder, &error).await),
+        // After other errors, another attempt may go on with it.
+        written => Ok(written?),
     };
+    under_way::end(&*cluster, number).await;
+    let manifest = written?;
     let said = remove_needless(to, &manifest, options.keep).await.unwrap_or_else(|left| {
         tracing::warn!(left);
         Some(left)
     });
-    progress.update(|report| report.message = said.unwrap_or_default());
+    let said: Vec<&str> =
+        number.is_none().then_some(UNKNOWN_TO_NODES).into_iter().chain(said.as_deref()).collect();
+    progress.update(|report| report.message = said.join("; "));
     Ok(manifest)
 }
 
@@ -170,8 +182,7 @@ async fn without_room(folder: &Folder, error: &Error) -> Error {
     ))
 }
 
-/// Reads and writes what is left of a cluster that holds so many bytes. When a holder is lost in the middle of a hash slot, or a file
-/// cannot be written, it goes on from the last file that is complete.
+/// Reads and writes what is left of a cluster that holds so many bytes, and completes the backup.
 async fn write_all(
     reader: &Arc<Reader>,
     folder: &Folder,
@@ -186,8 +197,20 @@ async fn write_all(
     let noted_files = manifest.files.len();
     let (folder, file_bytes, recipient) = (folder.clone(), options.file_bytes, options.recipient);
     let mut writer = Writer { folder, manifest, open: None, noted_files, file_bytes, recipient };
+    let number = writer.manifest.number;
+    under_way::during(&*reader.cluster, number, fill_again(reader, &mut writer, bytes, progress)).await?;
+    writer.finish(reader.cluster.now_ms()).await
+}
+
+/// When a holder is lost in the middle of a hash slot, or a file cannot be written, it goes on from the last file that is complete.
+async fn fill_again(
+    reader: &Arc<Reader>,
+    writer: &mut Writer,
+    bytes: u64,
+    progress: &Progress,
+) -> Result<(), Error> {
     let (mut attempts, mut reached) = (0, writer.manifest.next_slot);
-    while let Err(error) = fill(reader, &mut writer, bytes, progress).await {
+    while let Err(error) = fill(reader, writer, bytes, progress).await {
         writer.abort().await;
         if error.is_final() {
             return Err(error);
@@ -203,7 +226,7 @@ async fn write_all(
         progress.update(|report| report.message = error.to_string());
         tokio::time::sleep(LOOK_PAUSE).await;
     }
-    writer.finish(reader.cluster.now_ms()).await
+    Ok(())
 }
 
 /// A name that is a folder's everywhere. What ends in `.rdb` is a file to a restore.
@@ -262,7 +285,7 @@ async fn fill(reader: &Arc<Reader>, writer: &mut Writer, bytes: u64, progress: &
         while ahead.len() < at_once && next < SLOTS {
             let last = next.saturating_add(span - 1).min(SLOTS - 1);
             let (sender, pieces) = mpsc::channel(PIECES_AHEAD);
-            let reading = tokio::spawn(reader.clone().read(next..=last, sender));
+            let reading = tokio::spawn(reader.clone().read(next..=last, writer.manifest.number, sender));
             ahead.push_back((last, pieces, AbortOnDropHandle::new(reading)));
             next = last + 1;
         }

@@ -27,6 +27,7 @@ mod progress;
 mod reader;
 mod restore;
 mod stores;
+mod under_way;
 
 pub use cluster::{Cluster, Look, Pages};
 pub use create::{Options, create};

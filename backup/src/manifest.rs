@@ -43,6 +43,9 @@ pub struct Manifest {
     /// How often it was gone on with. Each time, files get other names than before: what was sent earlier may still arrive.
     #[serde(default, skip_serializing_if = "is_first")]
     pub attempt: u32,
+    /// By which the cluster has kept for it what clients have moved between hash slots. Earlier versions had none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub number: Option<u64>,
     /// When it began (RFC 3339): what was acknowledged before is in it.
     pub began_at: String,
     /// When it was complete; empty: not yet.
@@ -58,7 +61,8 @@ pub struct Manifest {
     /// made after it, too. Earlier versions have marked none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lost_at: Option<String>,
-    /// Keys in it.
+    /// Keys in it, without those that are there only since something was [taken](annulus_redis::rdb::Taken) from them: how many these are
+    /// says nothing of whether data is lost.
     pub keys: u64,
     /// Bytes of its files.
     pub bytes: u64,
@@ -81,7 +85,7 @@ fn span_slots_max() -> u16 {
 pub struct DataFile {
     /// Its name in the folder.
     pub name: String,
-    /// Keys in it.
+    /// Keys in it, counted as those of the manifest are.
     pub keys: u64,
     /// Its size.
     pub bytes: u64,

@@ -138,7 +138,8 @@ impl Present {
     async fn read_span(&self) -> Result<Sums, Error> {
         let last = self.next.saturating_add(self.span).min(SLOTS) - 1;
         let (sender, mut batches) = mpsc::channel::<Sums>(1);
-        let reading = AbortOnDropHandle::new(tokio::spawn(self.reader.clone().read(self.next..=last, sender)));
+        let reading =
+            AbortOnDropHandle::new(tokio::spawn(self.reader.clone().read(self.next..=last, None, sender)));
         let mut all = Sums::default();
         while let Some(batch) = batches.recv().await {
             all.keys.extend(batch.keys);

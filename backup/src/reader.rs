@@ -7,7 +7,8 @@ use crate::large::Large;
 use crate::merge::Merged;
 use crate::pace::Pace;
 use crate::progress::Progress;
-use annulus_redis::rdb::{Item, Items, Piece};
+use annulus_redis::database::Database;
+use annulus_redis::rdb::{Item, Items, Piece, Taken};
 use dynamo::ring::RingView;
 use dynamo::token::{SLOTS, Token, slot_tokens, slots};
 use futures::future::join_all;
@@ -22,7 +23,7 @@ use tokio::time::Instant;
 const BATCH_BYTES: usize = 1 << 20;
 /// About as much is read at a time, in bytes, so that files can end between hash slots.
 const SPAN_BYTES: u64 = 32 << 20;
-/// Most hash slots that are read at a time. Large collections come behind all other keys of these, so a key may come behind one whose hash
+/// Most hash slots that are read at a time. Some collections come behind all other keys of these, so a key may come behind one whose hash
 /// slot is higher, by less than this.
 pub(crate) const SPAN_SLOTS_MAX: u16 = SLOTS / 16;
 /// Pause between two questions to members that are away, or keep writes for others.
@@ -31,6 +32,11 @@ pub(crate) const LOOK_PAUSE: Duration = Duration::from_millis(500);
 /// What is made of keys that were read.
 pub(crate) trait Batch: Default + Send + 'static {
     fn add(&mut self, item: Item);
+
+    /// A key that is there only since something was taken from it.
+    fn add_taken(&mut self, item: Item) {
+        self.add(item);
+    }
 
     fn add_library(&mut self, code: &[u8]);
 
@@ -42,6 +48,12 @@ impl Batch for Piece {
     fn add(&mut self, Item { database, key, value, expires_at_ms }: Item) {
         if let Ok(value) = value {
             self.push(database, &key, &value, expires_at_ms);
+        }
+    }
+
+    fn add_taken(&mut self, Item { database, key, value, expires_at_ms }: Item) {
+        if let Ok(value) = value {
+            self.push_uncounted(database, &key, &value, expires_at_ms);
         }
     }
 
@@ -135,10 +147,11 @@ impl Reader {
         Some(format!("too few holders have all that was acknowledged; these nodes {why}: {}", names.join(", ")))
     }
 
-    /// Reads a span of hash slots, each whole.
+    /// Reads a span of hash slots, each whole, for the backup of this number.
     pub(crate) async fn read<B: Batch>(
         self: Arc<Self>,
         span: RangeInclusive<u16>,
+        number: Option<u64>,
         batches: mpsc::Sender<B>,
     ) -> Result<(), Error> {
         let (mut next, last) = span.into_inner();
@@ -146,9 +159,11 @@ impl Reader {
             let (mut merged, end) = self.open(next, last).await?;
             let now_ms = self.cluster.now_ms();
             let (mut batch, mut items, mut large) = (B::default(), Items::new(now_ms), Large::default());
+            let mut taken = Taken::new(number);
             let unreadable =
                 |why| Error::Cluster(format!("a key of hash slots {next} to {end} cannot be read: {why}"));
             while let Some((stored, object)) = merged.next().await.map_err(Error::Cluster)? {
+                taken.add(&stored, &object);
                 let Some((stored, object)) = large.take(stored, object) else { continue };
                 if let Some(item) = items.add(stored, object).map_err(unreadable)? {
                     batch.add(item);
@@ -159,17 +174,29 @@ impl Reader {
                 }
             }
             items.libraries().iter().for_each(|code| batch.add_library(code));
-            large.sort();
+            // One at a time, since each may be large.
+            for source in taken.sources() {
+                merged.again(vec![source]).await.map_err(Error::Cluster)?;
+                while let Some((source, object)) = merged.next().await.map_err(Error::Cluster)? {
+                    if object.visible(now_ms).is_some() {
+                        taken.occupy(&source);
+                    }
+                }
+            }
+            large.sort(&taken);
             while let Some(collection) =
                 large.next(now_ms, &mut merged, &mut batch, &batches).await.map_err(unreadable)?
             {
                 for item in collection.finish() {
-                    batch.add(item.map_err(unreadable)?);
+                    let item = item.map_err(unreadable)?;
+                    let add = if Database::numbered(item.database).is_some() { B::add } else { B::add_taken };
+                    taken.give_back(item).into_iter().for_each(|item| add(&mut batch, item));
                 }
                 if batch.bytes() >= BATCH_BYTES && batches.send(std::mem::take(&mut batch)).await.is_err() {
                     return Ok(());
                 }
             }
+            std::iter::from_fn(|| taken.left_over()).for_each(|item| batch.add_taken(item));
             if batch.bytes() > 0 {
                 let _ = batches.send(batch).await;
             }

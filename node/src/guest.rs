@@ -16,6 +16,7 @@ use crate::tls::Tls;
 use annulus_backup::{Cluster, Look, Pages};
 use annulus_proto::v1::control_client::ControlClient;
 use annulus_proto::v1::{GetRingRequest, NodeStatus, SignedRing, StatusRequest};
+use annulus_redis::Backups;
 use annulus_redis::store::KeyValue;
 use bytes::Bytes;
 use dynamo::preference::MemberIndex;
@@ -135,6 +136,18 @@ impl Cluster for Guest {
     ) -> Result<Box<dyn Pages>, String> {
         let exporting = Exporting::begin(&self.coordinator.parts.peers, view, member, slots).await;
         Ok(Box::new(exporting.map_err(|error| error.to_string())?))
+    }
+
+    async fn begin_backup(&self) -> Result<u64, String> {
+        Backups::begin(&self.coordinator).await.map_err(|error| error.to_string())
+    }
+
+    async fn renew_backup(&self, number: u64) -> Result<bool, String> {
+        Backups::renew(&self.coordinator, number).await.map_err(|error| error.to_string())
+    }
+
+    async fn end_backup(&self, number: u64) -> Result<(), String> {
+        Backups::end(&self.coordinator, number).await.map_err(|error| error.to_string())
     }
 
     fn now_ms(&self) -> u64 {

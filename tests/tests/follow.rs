@@ -8,6 +8,7 @@ use anyhow::{Context, ensure};
 use nix::sys::signal::Signal;
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use redis::{Commands, Connection, Value, cmd};
+use std::collections::BTreeSet;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::Path;
@@ -229,6 +230,128 @@ fn from_any_state_any_backup_makes_both_equal() -> anyhow::Result<()> {
     let differs = |key: &&String| found.get(*key) != expected.get(*key);
     let different: Vec<&String> = found.keys().chain(expected.keys()).filter(differs).collect();
     ensure!(different.is_empty(), "after backup {last}, {} keys differ: {:?}", different.len(), different.first());
+    ring.stop()?;
+    other.stop()
+}
+
+/// Keys with the hash tags 40 and 44 are read last, those with 10 first. What is written, how it is moved, and how it is read.
+const MOVES: [(&str, &[&str], &str); 8] = [
+    (
+        "RPUSH {40}a 1 2 3 4 5",
+        &["LMOVE {40}a {10}a LEFT LEFT", "BLMOVE {40}a {10}a LEFT LEFT 0"],
+        "LRANGE {40}a 0 -1",
+    ),
+    ("RPUSH {40}b 1 2", &["RPOPLPUSH {40}b {10}b", "RPOPLPUSH {40}b {10}b"], "LRANGE {40}b 0 -1"),
+    ("SADD {44}c 1 2 3", &["SMOVE {44}c {10}c 2"], "SMISMEMBER {44}c 1 2 3"),
+    ("SET {44}d x PXAT 4000000000000", &["RENAME {44}d {10}d"], "PEXPIRETIME {44}d"),
+    ("HSET {44}e a 1", &["RENAMENX {44}e {40}e", "RENAME {40}e {10}e"], "HGETALL {44}e"),
+    ("RPUSH {44}f 1 2", &["LMOVE {44}f {10}f LEFT LEFT", "RENAME {44}f {10}f2"], "LRANGE {44}f 0 -1"),
+    ("RPUSH {44}long first", &["LMOVE {44}long {10}long RIGHT LEFT"], "LRANGE {44}long 0 -1"),
+    ("RPUSH {40}long first", &["RENAME {40}long {10}long2"], "LRANGE {40}long 0 -1"),
+];
+/// Items that go round in lists of these hash tags.
+const ITEMS: u32 = 60;
+const TAGS: [u32; 6] = [48, 14, 53, 12, 18, 57];
+
+fn say(client: &mut Connection, line: &str) -> anyhow::Result<Value> {
+    let words: Vec<&str> = line.split(' ').collect();
+    Ok(cmd(words[0]).arg(&words[1..]).query(client)?)
+}
+
+fn read_moved(client: &mut Connection) -> anyhow::Result<Vec<Value>> {
+    MOVES.iter().map(|(_, _, read)| say(client, read)).collect()
+}
+
+/// Moves items from one list to the next, for as long as told.
+fn go_round(mut client: Connection, goes_on: impl Fn() -> bool) -> anyhow::Result<()> {
+    for pair in TAGS.iter().zip(TAGS.iter().cycle().skip(1)).cycle().take_while(|_| goes_on()) {
+        say(&mut client, &format!("LMOVE {{{}}}round {{{}}}round LEFT RIGHT", pair.0, pair.1))?;
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    Ok(())
+}
+
+/// Whether everything is there that was moved.
+fn check_moved(client: &mut Connection, before: &[Value]) -> anyhow::Result<()> {
+    for ((found, before), (_, moves, _)) in read_moved(client)?.iter().zip(before).zip(MOVES) {
+        ensure!(found == before, "after {moves:?}: {:.200}", format!("{found:?}"));
+    }
+    let beside: Vec<String> = client.keys("annulus-moved:*:{40}again")?;
+    ensure!(beside.len() == 1 && client.get::<_, String>(&beside[0])? == "old", "{beside:?}");
+    ensure!(client.get::<_, String>("{40}again")? == "new");
+    let mut items = BTreeSet::new();
+    for tag in TAGS {
+        items.extend(client.lrange::<_, Vec<u32>>(format!("{{{tag}}}round"), 0, -1)?);
+    }
+    ensure!(items == (0..ITEMS).collect(), "only these went round: {items:?}");
+    Ok(())
+}
+
+/// Keys that nodes hold, hidden ones too.
+fn stored_keys(ring: &Ring) -> anyhow::Result<u64> {
+    ring.status()?["nodes"][0]["keys"].as_u64().context("it does not say how many keys it has")
+}
+
+#[test]
+fn what_is_moved_to_another_hash_slot_during_a_backup_is_in_it() -> anyhow::Result<()> {
+    const KEYS: u64 = 2000;
+    let flags = ["--nodes", "3", "--partitions", "64"];
+    let (mut ring, mut other) = (Ring::start(&flags)?, Ring::start(&flags)?);
+    let folder = tempfile::tempdir()?;
+    let url = format!("file://{}", folder.path().display());
+    let (mut from, mut to) = (connect(&ring, 0)?, connect(&other, 0)?);
+    set_all(&mut from, (0..KEYS).map(|number| (format!("key:{number}"), vec![b'x'; 1000])))?;
+    MOVES.iter().try_for_each(|(write, ..)| say(&mut from, write).map(drop))?;
+    for key in ["{40}long", "{44}long"] {
+        let _: () = from.rpush(key, (0..5000).collect::<Vec<u32>>())?;
+        let _: () = from.rpush(key, vec![b'x'; 200_000])?;
+    }
+    let _: () = from.set("{40}again", "old")?;
+    let _: () = from.rpush("{48}round", (0..ITEMS).collect::<Vec<_>>())?;
+    let before = read_moved(&mut from)?;
+
+    let mut backup = Follower::start_as(&ring, &["backup", "--to", &url, "--name", "one", "--limit", "500000"])?;
+    let (pid, has_ended) = (i32::try_from(backup.program.id())?, AtomicBool::new(false));
+    let mut hold_up_and_move = || {
+        let said = backup.wait("the first hash slots", |said| said["keys"].as_u64() > Some(KEYS / 8))?;
+        signal(pid, Signal::SIGSTOP)?;
+        ensure!(said["keys"].as_u64() < Some(KEYS / 2), "it is too far: {said}");
+        for line in MOVES
+            .iter()
+            .flat_map(|(_, moves, _)| *moves)
+            .chain(&["RENAME {40}again {10}again", "SET {40}again new"])
+        {
+            say(&mut from, line)?;
+        }
+        // Nodes come by what they keep, and would have deleted it.
+        std::thread::sleep(Duration::from_secs(18));
+        signal(pid, Signal::SIGCONT)?;
+        ensure!(backup.program.wait()?.success(), "the backup has failed");
+        Ok(())
+    };
+    std::thread::scope(|scope| {
+        let worker = scope.spawn(|| go_round(connect(&ring, 1)?, || !has_ended.load(SeqCst)));
+        let made = hold_up_and_move();
+        has_ended.store(true, SeqCst);
+        made.and(worker.join().map_err(|_| anyhow::anyhow!("the worker panicked"))?)
+    })?;
+    Follower::start(&other, &url)?.wait_for(&url, "one")?;
+    check_moved(&mut to, &before)?;
+
+    // The next one has nothing where it was, though nodes may still keep it.
+    ensure!(guest(&ring, &["backup", "--to", &url, "--name", "two"])?.status.success());
+    let done = guest_with(&other, &["restore", "--from", &format!("{url}/two")], &ANEW)?;
+    ensure!(done.status.success() && everything(&mut from)? == everything(&mut to)?, "{done:?}");
+    // Pages of collections count, too.
+    let until = Instant::now() + Duration::from_secs(90);
+    while stored_keys(&ring)? > stored_keys(&other)? + 20 {
+        ensure!(Instant::now() < until, "{} keys instead of {}", stored_keys(&ring)?, stored_keys(&other)?);
+        std::thread::sleep(Duration::from_millis(500));
+    }
+
+    cmd("FLUSHALL").exec(&mut from)?;
+    ensure!(guest(&ring, &["restore", "--from", &format!("{url}/one")])?.status.success());
+    check_moved(&mut from, &before)?;
     ring.stop()?;
     other.stop()
 }

@@ -102,6 +102,35 @@ async fn a_program_that_is_killed_leaves_no_backup_and_the_next_one_goes_on() {
     assert_eq!(left.len(), manifest.files.len() + 1, "{left:?}");
 }
 
+/// What clients have moved since is not kept for it.
+#[tokio::test]
+async fn a_backup_that_nodes_have_given_up_is_not_completed_and_begins_anew() {
+    let (place, to) = folder();
+    let cluster = cluster(-1, Duration::from_millis(1));
+    let (name, progress) = (options("one"), Progress::default());
+    let (ended, ()) = tokio::join!(create(cluster.clone(), &to, &name, &progress), async {
+        while progress.report().keys == 0 {
+            tokio::task::yield_now().await;
+        }
+        cluster.0.number.store(2, Relaxed);
+    });
+    let error = ended.unwrap_err();
+    assert!(!error.is_final() && error.to_string().contains("given the backup up"), "{error}");
+    assert!(backups(&to).await.unwrap().is_empty());
+    let manifest = create(cluster, &to, &name, &progress).await.unwrap();
+    check(&place, &manifest);
+    assert_eq!((manifest.number, &*manifest.files[0].name), (Some(2), "00001-1.rdb.gz"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_cluster_that_takes_no_writes_is_backed_up_all_the_same() {
+    let (place, to) = folder();
+    let (cluster, progress) = (cluster(-1, Duration::ZERO), Progress::default());
+    cluster.0.number.store(0, Relaxed);
+    check(&place, &create(cluster, &to, &options("one"), &progress).await.unwrap());
+    assert!(progress.report().message.contains("may be missing"), "{}", progress.report().message);
+}
+
 #[tokio::test]
 async fn old_ones_go_once_a_new_one_is_there_and_names_are_not_taken_twice() {
     let (_place, to) = folder();

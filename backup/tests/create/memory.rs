@@ -30,6 +30,8 @@ pub(crate) struct Memory {
     /// How many exports there were at once, each time that one began.
     pub(crate) exports: Mutex<Vec<usize>>,
     pub(crate) now_ms: AtomicU64,
+    /// Backups of other numbers are given up. Zero: no write is taken.
+    pub(crate) number: AtomicU64,
 }
 
 struct Items(Vec<(Bytes, Bytes)>, Arc<Memory>);
@@ -79,6 +81,18 @@ impl Cluster for Shared {
         Ok(Box::new(export))
     }
 
+    async fn begin_backup(&self) -> Result<u64, String> {
+        Some(self.0.number.load(Relaxed)).filter(|number| *number > 0).ok_or_else(|| String::from("disk full"))
+    }
+
+    async fn renew_backup(&self, number: u64) -> Result<bool, String> {
+        Ok(number == self.0.number.load(Relaxed))
+    }
+
+    async fn end_backup(&self, _: u64) -> Result<(), String> {
+        Ok(())
+    }
+
     fn now_ms(&self) -> u64 {
         self.0.now_ms.load(Relaxed)
     }
@@ -123,6 +137,6 @@ pub(crate) fn cluster(pages_left: i64, page_time: Duration) -> Arc<Shared> {
     // Files are dated by the clock of this machine.
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis();
     let (pages_left, now_ms) = (AtomicI64::new(pages_left), AtomicU64::new(u64::try_from(now).unwrap()));
-    let exports = Mutex::default();
-    Arc::new(Shared(Arc::new(Memory { view, holders, pages_left, page_time, exports, now_ms })))
+    let (exports, number) = (Mutex::default(), AtomicU64::new(1));
+    Arc::new(Shared(Arc::new(Memory { view, holders, pages_left, page_time, exports, now_ms, number })))
 }

@@ -2,7 +2,7 @@
 
 use super::for_peers::{OBJECTS_MAX, collect, is_dead};
 use super::lead::{KEYS_BYTES_MAX, Leader, Removed, keys_bytes, pause_after};
-use super::pages::{Pages, Sweep};
+use super::pages::{Kept, Pages, Sweep};
 use crate::config::Limits;
 use crate::fault_injection;
 use crate::peers::Peers;
@@ -10,7 +10,7 @@ use crate::replica::{NOTES_PAUSE_MS, Replica, SlotScan, split_storage_key};
 use crate::ring_state::{Installed, RingState};
 use crate::storage::{EngineError, ScanRange, Space};
 use annulus_proto::v1::{CollectReply, CollectRequest, DeadObject};
-use annulus_redis::transfer_is_due_from_ms;
+use annulus_redis::{kept_for_backup, transfer_is_due_from_ms};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::Object;
@@ -35,6 +35,8 @@ const PAGE_BYTES: usize = 2 << 20;
 const ACTORS_MAX: usize = 256;
 /// Pause between two looks at a hash slot that moves, in milliseconds.
 const MOVES_PAUSE_MS: u64 = 10_000;
+/// The same at one that keeps something for backups.
+const KEPT_PAUSE_MS: u64 = 5_000;
 /// Deletions that are older than this are not announced, in milliseconds.
 const NEWS_MS: u64 = 60_000;
 /// Most keys whose removal has yet to be announced.
@@ -53,6 +55,8 @@ pub struct Collector {
     news: News,
     sweeps: Mutex<VecDeque<Sweep>>,
     more_sweeps: Notify,
+    /// No backup with a lower number is under way, now or later.
+    pub(super) backups_ended_below: AtomicU64,
 }
 
 /// A key that was deleted or has expired.
@@ -101,6 +105,7 @@ impl Collector {
             news,
             sweeps: Mutex::default(),
             more_sweeps: Notify::new(),
+            backups_ended_below: AtomicU64::new(0),
         })
     }
 
@@ -123,7 +128,7 @@ impl Collector {
     pub(super) fn add_sweeps(&self, slot: u16, more: impl IntoIterator<Item = Sweep>) {
         let mut sweeps = self.sweeps.lock();
         for sweep in more {
-            if sweeps.contains(&sweep) {
+            if sweeps.iter().any(|other| sweep.is_covered_by(other)) {
                 continue;
             }
             if sweeps.len() >= SWEEPS_MAX {
@@ -284,6 +289,7 @@ impl Collector {
         let known_ms =
             self.news.known_until_ms[slot].swap(now_ms, Ordering::Relaxed).max(now_ms.saturating_sub(NEWS_MS));
         let (mut dead, mut items, mut pages, mut others) = (Vec::new(), 0, Pages::default(), Vec::new());
+        let mut kept = Kept::default();
         loop {
             let page = self.replica.engine().scan(Space::Data, &range, PAGE_ITEMS, PAGE_BYTES)?;
             items += page.items.len();
@@ -296,9 +302,7 @@ impl Collector {
                     self.replica.counters().due(slot, now_ms);
                 }
                 let due_ms = object.dead_from_ms().filter(|&due_ms| due_ms > 0);
-                if let Some(due_ms) = due_ms {
-                    due(due_ms);
-                }
+                due_ms.into_iter().for_each(due);
                 if (is_hidden || is_dead(&object, now_ms)) && installed.view.token(&key) == token {
                     let since_ms = due_ms.or_else(|| object.max_timestamp().map(Hlc::millis));
                     // Nobody is told of each key of a database that was flushed.
@@ -317,7 +321,10 @@ impl Collector {
                     pages.add(&key, encoded.len());
                     let (fields, transfer) =
                         (object.fields_expire_from_ms(), transfer_is_due_from_ms(&key, &object));
-                    if let Some(from_ms) = fields.or(transfer) {
+                    if let Some(backup) = kept_for_backup(&key) {
+                        due(now_ms + KEPT_PAUSE_MS);
+                        kept.add(key, backup >= self.backups_ended_below.load(Ordering::Relaxed));
+                    } else if let Some(from_ms) = fields.or(transfer) {
                         due(from_ms);
                         let sweep = if fields.is_some() { Sweep::Fields(key) } else { Sweep::Transfer(key) };
                         let is_left = transfer.is_some() && fault_injection::is("transfer-left-half-way");
@@ -335,7 +342,7 @@ impl Collector {
                     } else {
                         self.add_sweeps(slot_number, pages.unnamed(&self.replica, &installed.view)?);
                     }
-                    self.add_sweeps(slot_number, others);
+                    self.add_sweeps(slot_number, others.into_iter().chain(kept.sweeps()));
                     return Ok((dead, items));
                 }
             }

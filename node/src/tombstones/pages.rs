@@ -1,18 +1,20 @@
 //! Pages of collections that are gone, and fields of hashes that have expired: the collector comes by them, and they are removed in
-//! transactions, some at a time. So does it by what a node that has ended was about to move to another hash slot.
+//! transactions, some at a time. So does it by what a node that has ended was about to move to another hash slot, and by what
+//! was kept of such moves for backups.
 
 use super::Collector;
 use crate::replica::{Replica, storage_key};
 use crate::storage::EngineError;
 use annulus_redis::collections::{PageKey, named_by};
 use annulus_redis::store::{Consistency, HELD_BYTES_MAX, KeyValue};
-use annulus_redis::{AcrossSlots, events_of_program, expire_program, has_left_fields, sweep_program};
+use annulus_redis::{AcrossSlots, Backups, events_of_program, expire_program, has_left_fields, sweep_program};
 use bytes::Bytes;
 use dynamo::object::Object;
 use dynamo::ring::RingView;
 use dynamo::token::slot;
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -23,6 +25,8 @@ const BYTES_MAX: usize = HELD_BYTES_MAX / 2;
 const NOTED_MAX: usize = 16 * PAGES_MAX;
 /// Most collections of a hash slot that are looked at in one round.
 const COLLECTIONS_MAX: usize = 4096;
+/// Most moves of a hash slot of which what was kept is deleted in one round.
+const KEPT_MAX: usize = 16_384;
 
 /// What is to be removed in one step.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,6 +37,44 @@ pub(crate) enum Sweep {
     Fields(Bytes),
     /// What a node has left that was to move something to another slot, by its note.
     Transfer(Bytes),
+    /// What was kept of such moves in one slot for backups that have ended, by its notes.
+    Kept(Vec<Bytes>),
+    /// Nothing yet: it is asked which backups have ended.
+    Backups,
+}
+
+impl Sweep {
+    /// Whether it need not wait beside another one. What is left of a slot is found again.
+    pub(super) fn is_covered_by(&self, other: &Self) -> bool {
+        let slot_of = |notes: &[Bytes]| notes.first().map(|note| slot(note));
+        match (self, other) {
+            (Self::Kept(notes), Self::Kept(others)) => slot_of(notes) == slot_of(others),
+            _ => self == other,
+        }
+    }
+}
+
+/// Notes that were found in a hash slot, and are kept for backups.
+#[derive(Default)]
+pub(super) struct Kept {
+    needless: Vec<Bytes>,
+    are_needed: bool,
+}
+
+impl Kept {
+    /// Takes note of one.
+    pub(super) fn add(&mut self, note: Bytes, is_needed: bool) {
+        self.are_needed |= is_needed;
+        if !is_needed && self.needless.len() < KEPT_MAX {
+            self.needless.push(note);
+        }
+    }
+
+    /// What is to be done about them.
+    pub(super) fn sweeps(self) -> impl Iterator<Item = Sweep> {
+        let needless = (!self.needless.is_empty()).then_some(Sweep::Kept(self.needless));
+        needless.into_iter().chain(self.are_needed.then_some(Sweep::Backups))
+    }
 }
 
 /// Pages that were found in a hash slot.
@@ -118,6 +160,20 @@ pub async fn sweep_collections(store: Arc<dyn KeyValue>, collector: Arc<Collecto
                 if let Err(error) = across_slots.end_transfer(note).await {
                     tracing::debug!(%error, slot = slot(note), "ending what moves something to another slot");
                     collector.look_again(slot(note));
+                }
+                continue;
+            }
+            // If these fail, the collector comes by again.
+            Sweep::Kept(notes) => {
+                if let Err(error) = across_slots.forget_kept(notes).await {
+                    tracing::debug!(%error, "deleting what was kept for backups");
+                }
+                continue;
+            }
+            Sweep::Backups => {
+                match Backups::ended_below(&*store).await {
+                    Ok(number) => collector.backups_ended_below.store(number, Relaxed),
+                    Err(error) => tracing::debug!(%error, "asking which backups have ended"),
                 }
                 continue;
             }

@@ -14,7 +14,7 @@ use crate::transaction::functions::{self, Functions};
 use crate::transaction::messages::{Answer, Command, Program};
 use crate::transaction::scripts::of_scripts;
 use crate::transaction::snapshot_store::SnapshotStore;
-use crate::transaction::transfer::name_in_backup;
+use crate::transaction::transfer::is_content;
 use bytes::Bytes;
 use dynamo::object::{Change, Condition, Expiry, Object, Outcome};
 use dynamo::token::hash_tag;
@@ -75,7 +75,6 @@ impl Items {
     /// # Errors
     /// Why the object cannot be read.
     pub fn add(&mut self, stored: Bytes, object: Object) -> Result<Option<Item>, String> {
-        let stored = name_in_backup(&stored, &object, self.now_ms).unwrap_or(stored);
         if is_page(&stored) {
             self.pages.insert(stored, object);
         } else if Database::of(&stored).is_of_clients() {
@@ -87,6 +86,15 @@ impl Items {
             self.libraries.extend(object.visible(self.now_ms).map(|code| code.string()));
         }
         Ok(None)
+    }
+
+    /// Adds a page, or a key that comes at the end whatever its size. That may hold what was [taken](super::Taken) from another.
+    pub fn add_for_the_end(&mut self, stored: Bytes, object: Object) {
+        if is_page(&stored) {
+            self.pages.insert(stored, object);
+        } else if Database::of(&stored).is_of_clients() || is_content(&stored) {
+            self.large.push((stored, object));
+        }
     }
 
     /// The code of the libraries of functions that were among what was added.

@@ -17,6 +17,7 @@ mod libraries;
 mod pieces;
 mod reader;
 mod stream;
+mod taken;
 mod value;
 mod writer;
 
@@ -31,6 +32,7 @@ pub use keys::{
 pub(crate) use libraries::{dump_libraries, restore_libraries};
 pub use pieces::{FileWriter, Piece};
 pub use stream::{Consumer, Entry, Group, Pending, Stream};
+pub use taken::{Taken, Turn};
 pub use value::{Field, Value};
 
 use bytes::{BufMut, Bytes, BytesMut};

@@ -16,6 +16,12 @@ pub struct Piece {
 impl Piece {
     /// Adds a key, which is in no other piece. `expires_at_ms`: in milliseconds since 1970.
     pub fn push(&mut self, database: u64, key: &[u8], value: &Value, expires_at_ms: Option<u64>) {
+        self.push_uncounted(database, key, value, expires_at_ms);
+        self.keys += 1;
+    }
+
+    /// The same of one that is not counted among its [keys](Piece::keys).
+    pub fn push_uncounted(&mut self, database: u64, key: &[u8], value: &Value, expires_at_ms: Option<u64>) {
         let to = &mut self.bytes;
         if self.database.replace(database) != Some(database) {
             to.put_u8(254);
@@ -31,7 +37,6 @@ impl Piece {
         to.put_slice(&encoded[..1]);
         put_string(to, key);
         to.put_slice(&encoded[1..]);
-        self.keys += 1;
     }
 
     /// Adds a library of functions, of which there is no other with the same name. Redis 7 and later read it.

@@ -1,6 +1,7 @@
 //! What is carried out in one step: programs of commands, and scripts, over the keys that were read.
 
 pub(crate) mod across_slots;
+pub(crate) mod backups;
 pub(crate) mod command;
 pub(crate) mod functions;
 mod libraries;

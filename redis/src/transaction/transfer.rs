@@ -10,8 +10,12 @@
 //! Whoever finds an old note goes on with the second step, whether its node has ended or is slow. The mark keeps that from being done
 //! twice, even once it is deleted: what is left of a deleted key goes only when all that was under way has ended
 //! (`dynamo::collect`).
+//!
+//! A [backup](super::backups) that is under way once the second step has ended may have read the new key before it. Then the hidden key
+//! stays, with a copy of the note, until that backup has ended: it finds what was taken in the old slot, whenever it reads that.
 
-use super::across_slots::{AcrossSlots, ByKey};
+use super::across_slots::{AcrossSlots, ByKey, placeholder_actor};
+use super::backups::Backups;
 use super::command::{block_on, found};
 use super::messages::{Answer, Placed, Program, Step, Transfer};
 use super::snapshot_store::SnapshotStore;
@@ -26,18 +30,23 @@ use crate::protocol::error::CommandError;
 use crate::protocol::reply::{Protocol, Reply};
 use crate::store::{Consistency, HELD_BYTES_MAX, KeyValue, RequestError};
 use bytes::Bytes;
-use dynamo::object::Object;
+use dynamo::hlc::Hlc;
+use dynamo::object::{Object, Payload, Value, stored_string};
 use dynamo::ring::LEVEL_NOTES;
-use dynamo::token::slot;
+use dynamo::token::{SLOTS, slot};
 use prost::Message;
 use std::fmt::Display;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use tokio::sync::oneshot;
 
 /// How old a note is when its node is taken for gone, in milliseconds.
 const PATIENCE_MS: u64 = 10_000;
 /// How long a mark is kept whose transfer has ended, if its node ended right before it was deleted.
 const MARK_MS: u64 = 30 * 24 * 3_600_000;
+/// Among the numbers below this one is a hash tag of each slot.
+const TAGS_OF_ALL_SLOTS: u32 = 109_758;
+/// Most transfers of which what was kept is deleted in one step.
+const FORGOTTEN_MAX: usize = 128;
 
 /// From then on, its client may have given up and written the new key.
 const LATE_MS: u64 = 1000;
@@ -46,10 +55,11 @@ const OVERTAKEN: CommandError =
     CommandError::Fixed("ERR the new key was written meanwhile; what was to get its name has the old one again");
 const UNREADABLE: CommandError = CommandError::Fixed("ERR the transfer cannot be read");
 
-/// When it is time to [end](AcrossSlots::end_transfer) a transfer of which this is the note; `None`: it is none.
+/// When it is time to [end](AcrossSlots::end_transfer) a transfer of which this is the note, or to look whether it is still
+/// [kept](kept_for_backup); `None`: it is none.
 #[must_use]
 pub fn transfer_is_due_from_ms(stored: &[u8], object: &Object) -> Option<u64> {
-    let is_note = Database::of(stored) == Database::OF_TRANSFERS && stored.last() == Some(&(Hidden::Note as u8));
+    let is_note = Hidden::Note.is(stored) || Hidden::Kept.is(stored);
     let written = object.max_timestamp().filter(|_| is_note && object.visible(0).is_some())?;
     Some(written.millis() + PATIENCE_MS)
 }
@@ -57,18 +67,62 @@ pub fn transfer_is_due_from_ms(stored: &[u8], object: &Object) -> Option<u64> {
 /// Whether this key says that a transfer has arrived.
 #[must_use]
 pub fn is_transfer_mark(stored: &[u8]) -> bool {
-    Database::of(stored) == Database::OF_TRANSFERS && stored.last() == Some(&(Hidden::Mark as u8))
+    Hidden::Mark.is(stored)
 }
 
-/// The name under which a backup has what was taken from a key long ago and has not arrived yet; `None`: this is something else, or will be
-/// where it belongs in a moment.
-pub(crate) fn name_in_backup(stored: &Bytes, object: &Object, now_ms: u64) -> Option<Bytes> {
-    let (database, hidden) = Database::of_stored(stored);
-    let (&what, name) = hidden.split_last()?;
-    let id = name.last_chunk().copied().map(u64::from_be_bytes)?;
-    let is_content = database == Database::OF_TRANSFERS && what == Hidden::Content as u8;
-    let written = object.max_timestamp().filter(|_| is_content)?;
-    (written.millis() + PATIENCE_MS <= now_ms).then(|| name_beside(stored, id))
+/// If this is the note of a transfer that has ended, and is kept for backups: the highest number of these.
+#[must_use]
+pub fn kept_for_backup(stored: &[u8]) -> Option<u64> {
+    kept(stored).map(|(backup, _)| backup)
+}
+
+/// The same, and the number of the transfer.
+fn kept(stored: &[u8]) -> Option<(u64, u64)> {
+    let (_, name) = stored.split_last().filter(|_| Hidden::Kept.is(stored))?;
+    let (name, id) = name.split_last_chunk()?;
+    Some((u64::from_be_bytes(*name.last_chunk()?), u64::from_be_bytes(*id)))
+}
+
+/// Whether this key holds what was taken from another.
+pub(crate) fn is_content(stored: &[u8]) -> bool {
+    Hidden::Content.is(stored)
+}
+
+/// Where something was taken from.
+pub(crate) struct Origin {
+    /// The key, as it is stored.
+    pub(crate) source: Bytes,
+    pub(crate) part: Part,
+    /// Of the transfer.
+    pub(crate) id: u64,
+    pub(crate) begun_ms: u64,
+}
+
+/// What of a key was taken.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Part {
+    Key,
+    First,
+    Last,
+    Member,
+}
+
+impl Origin {
+    /// What a note says, and the key that holds what was taken. `None`: this is no note, or one that is kept for earlier backups.
+    pub(crate) fn of(stored: &[u8], object: &Object, backup: Option<u64>) -> Option<(Bytes, Self)> {
+        let is_kept = kept_for_backup(stored).zip(backup).is_some_and(|(newest, backup)| newest >= backup);
+        let note = (is_kept || Hidden::Note.is(stored)).then(|| object.visible(0))??;
+        let transfer = Transfer::decode(note.string()).ok()?;
+        let moved = transfer.moved().ok()?;
+        let part = match moved.command {
+            _ if moved.takes_a_name() => Part::Key,
+            Id::Smove => Part::Member,
+            Id::Lmove | Id::Blmove if moved.arguments[3].eq_ignore_ascii_case(b"left") => Part::First,
+            _ => Part::Last,
+        };
+        let (source, id, begun_ms) = (moved.source(), transfer.id, transfer.begun_ms);
+        Some((transfer.stored(&source, Hidden::Content), Self { source, part, id, begun_ms }))
+    }
 }
 
 /// What is kept where no client comes.
@@ -78,6 +132,14 @@ enum Hidden {
     Note = b'n',
     Content = b'c',
     Mark = b'm',
+    /// The note once the transfer has ended, under a name that begins with the number of a backup.
+    Kept = b'k',
+}
+
+impl Hidden {
+    fn is(self, stored: &[u8]) -> bool {
+        Database::of(stored) == Database::OF_TRANSFERS && stored.last() == Some(&(self as u8))
+    }
 }
 
 /// What a command moves, and where.
@@ -265,10 +327,14 @@ fn did_something(reply: &Bytes) -> bool {
 }
 
 /// A new name in the slot of a key, for what cannot go back to it.
-fn name_beside(stored: &[u8], id: u64) -> Bytes {
-    let place = slot(stored);
-    let mut names = (0_u32..).map(|number| Bytes::from(format!("annulus-moved:{{{number}}}:{id:x}")));
-    names.find(|name| slot(name) == place).unwrap_or_default()
+pub(crate) fn name_beside(stored: &[u8], id: u64) -> Bytes {
+    /// For each slot, the lowest number that is its hash tag.
+    static TAGS: LazyLock<Vec<u32>> = LazyLock::new(|| {
+        let mut tags = vec![0; SLOTS.into()];
+        (0..TAGS_OF_ALL_SLOTS).rev().for_each(|tag| tags[usize::from(slot(tag.to_string().as_bytes()))] = tag);
+        tags
+    });
+    Bytes::from(format!("annulus-moved:{{{}}}:{id:x}", TAGS[usize::from(slot(stored))]))
 }
 
 impl AcrossSlots {
@@ -344,6 +410,29 @@ impl AcrossSlots {
         end.await.map_err(|error: CommandError| error.to_string())
     }
 
+    /// Deletes what was [kept](kept_for_backup) in one slot, by the keys of its notes. The backups that it was kept for have to have ended.
+    ///
+    /// # Errors
+    /// Why it has to be tried again later.
+    pub async fn forget_kept(&self, notes: &[Bytes]) -> Result<(), String> {
+        let forget = |notes: &[Bytes]| {
+            let with_content = |note: &Bytes| {
+                let transfer = Transfer { id: kept(note)?.1, ..Transfer::default() };
+                Some([transfer.stored(note, Hidden::Content), note.clone()])
+            };
+            delete(&*self.store, notes.iter().filter_map(with_content).flatten().collect())
+        };
+        for notes in notes.chunks(FORGOTTEN_MAX) {
+            // Together they may be more than a step can read.
+            if forget(notes).await.is_err() {
+                for note in notes.chunks(1) {
+                    forget(note).await.map_err(|error| error.to_string())?;
+                }
+            }
+        }
+        Ok(())
+    }
+
     async fn step(
         &self,
         transfer: &Transfer,
@@ -373,7 +462,8 @@ impl AcrossSlots {
         let moved = transfer.moved()?;
         let (source, target) = (moved.source(), moved.target());
         let keys = vec![transfer.stored(&target, Hidden::Mark), target];
-        let mut wanted = vec![transfer.stored(&source, Hidden::Content)];
+        let [content, note] = [Hidden::Content, Hidden::Note].map(|what| transfer.stored(&source, what));
+        let mut wanted = vec![content.clone(), note.clone()];
         let mut refusal = Bytes::new();
         for _ in 0..ATTEMPTS_MAX {
             wanted.iter().for_each(|key| drop(objects.remove(key)));
@@ -381,6 +471,10 @@ impl AcrossSlots {
             let put = match self.read_all(wanted.clone(), HELD_BYTES_MAX.saturating_sub(held)).await {
                 Ok(found) => {
                     objects.extend(found);
+                    // What is only kept for a backup has arrived, perhaps so long ago that nothing is left of its mark.
+                    if objects.remove(&note).is_some_and(|note| note.visible(0).is_none()) {
+                        objects.insert(content.clone(), Object::default());
+                    }
                     let given = objects.iter().map(|(key, object)| Placed::new(key, object)).collect();
                     let transfer = Transfer { given, refusal: refusal.clone(), ..transfer.clone() };
                     self.step(&transfer, Step::Put, 2, keys.clone(), consistency).await
@@ -426,17 +520,34 @@ fn uncertain(why: impl Display) -> CommandError {
     RequestError::Uncertain(format!("{why}; the command may have taken place, or does so within seconds")).into()
 }
 
-/// Deletes what is left of a transfer that has taken place.
+/// Deletes what is left of a transfer that has taken place, as far as no backup needs it.
 async fn clean_up(store: &dyn KeyValue, transfer: &Transfer) -> Result<(), CommandError> {
     let moved = transfer.moved()?;
     let source = moved.source();
-    delete(store, [Hidden::Content, Hidden::Note].map(|what| transfer.stored(&source, what)).into()).await?;
+    let deleted = |what| Placed::new(&transfer.stored(&source, what), &Object::default());
+    // A backup that is not under way yet finds it under its new key.
+    let content = match Backups::newest(store).await? {
+        None => deleted(Hidden::Content),
+        Some(backup) => {
+            let name = [&backup.to_be_bytes()[..], &transfer.id.to_be_bytes(), &[Hidden::Kept as u8]].concat();
+            let payload = Payload::Bytes(stored_string(transfer.encode_to_vec().into()));
+            let note = Value { timestamp: Hlc::from_wall(store.now_ms()), expires_at_ms: None, payload };
+            let key = Database::OF_TRANSFERS.stored(&in_slot(slot(&source), &name));
+            Placed::new(&key, &Object::default().overwrite(placeholder_actor(), note))
+        }
+    };
+    place(store, vec![content, deleted(Hidden::Note)]).await?;
     delete(store, vec![transfer.stored(&moved.target(), Hidden::Mark)]).await
 }
 
 /// Deletes keys of one slot in one step.
 async fn delete(store: &dyn KeyValue, keys: Vec<Bytes>) -> Result<(), CommandError> {
-    let placed = keys.iter().map(|key| Placed::new(key, &Object::default())).collect();
+    place(store, keys.iter().map(|key| Placed::new(key, &Object::default())).collect()).await
+}
+
+/// Writes keys of one slot in one step.
+async fn place(store: &dyn KeyValue, placed: Vec<Placed>) -> Result<(), CommandError> {
+    let keys = placed.iter().map(|placed| placed.key.clone()).collect();
     let program = Program { placed, ..Program::default() };
     Answer::read(store.transact(keys, program.encode_to_vec().into(), Consistency::default()).await?).map(drop)
 }
@@ -574,6 +685,11 @@ mod tests {
             assert_eq!(keys.command("EXISTS a"), ":0\r\n");
             assert!(keys.0[&content].visible(0).is_none());
         }
+    }
+
+    #[test]
+    fn each_slot_has_a_name_beside() {
+        assert!((0..SLOTS).all(|number| slot(&name_beside(&in_slot(number, b"key"), 7)) == number));
     }
 
     #[test]

@@ -140,6 +140,11 @@ impl Memory {
         *object = object.change(change, by).0.unwrap();
     }
 
+    /// Removes what is left of deleted keys.
+    pub fn collect(&self) {
+        self.objects.lock().unwrap().retain(|_, object| object.visible(0).is_some());
+    }
+
     /// All keys as they are stored.
     pub fn keys(&self) -> Vec<Bytes> {
         self.objects.lock().unwrap().keys().map(|key| key.slice(8..)).collect()

@@ -2,9 +2,9 @@
 
 use crate::memory::{Memory, Served, patient, serve};
 use annulus_redis::config::Limits;
-use annulus_redis::rdb::Items;
+use annulus_redis::rdb::{self, Items, Taken};
 use annulus_redis::store::KeyValue;
-use annulus_redis::{AcrossSlots, transfer_is_due_from_ms};
+use annulus_redis::{AcrossSlots, Backups, kept_for_backup, transfer_is_due_from_ms};
 use bytes::Bytes;
 use dynamo::ring::{LEVEL_FIRST, LEVEL_NEWEST};
 use dynamo::token::slot;
@@ -206,6 +206,100 @@ async fn what_cannot_be_put_there_goes_back() {
     }
 }
 
+/// The lists and sets that the backup of this number has of the slot of `a`.
+fn in_backup(store: &Memory, number: Option<u64>) -> Vec<String> {
+    let mut keys: Vec<Bytes> = store.keys().into_iter().filter(|key| slot(key) == slot(b"a")).collect();
+    let (mut taken, mut items) = (Taken::new(number), Items::new(store.now_ms()));
+    keys.iter().for_each(|key| taken.add(key, &store.object(key)));
+    keys.iter().filter(|key| store.object(key).visible(0).is_some()).for_each(|key| taken.occupy(key));
+    keys.sort_by_key(|key| std::cmp::Reverse(taken.turn(key)));
+    keys.iter().for_each(|key| items.add_for_the_end(key.clone(), store.object(key)));
+    let mut found: Vec<_> = items.finish().filter_map(|item| taken.give_back(item.unwrap())).collect();
+    found.extend(std::iter::from_fn(|| taken.left_over()));
+    let text = |item: rdb::Item| {
+        let Ok(rdb::Value::List(all) | rdb::Value::Set(all)) = item.value else { panic!("{item:?}") };
+        let name = if item.key.starts_with(b"annulus-moved:") { b"beside" } else { &item.key[..] };
+        String::from_utf8([name, b": ", &all.join(&b' ')].concat()).unwrap()
+    };
+    found.into_iter().map(text).collect()
+}
+
+/// Carries out commands, each with the steps that are taken behind the client's back.
+async fn run_whole(store: &Memory, connection: &mut MultiplexedConnection, lines: &[&str]) {
+    for line in lines {
+        run(connection, line).await.unwrap();
+        tokio::time::sleep(Duration::from_millis(2)).await;
+        while notes(store).iter().any(|note| kept_for_backup(note).is_none()) {
+            tokio::time::sleep(Duration::from_millis(2)).await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_backup_has_what_was_moved_meanwhile_where_it_was() {
+    const POP: &str = "LMOVE a b LEFT LEFT";
+    for level in [LEVEL_FIRST, LEVEL_NEWEST] {
+        for (lines, expected) in [
+            (&["RPUSH a 1 2 3 4 5", POP, "RPOPLPUSH a b", POP, "LMOVE a b RIGHT LEFT"][..], &["a: 1 2 3 4 5"][..]),
+            (&["RPUSH a 1 2", POP, POP], &["a: 1 2"]),
+            (&["RPUSH a 1 2", POP, "RENAME a c"], &["a: 1 2"]),
+            (&["SADD a 1", "SMOVE a b 1", "SADD a 1", "SMOVE a b 1", "SADD a 1"], &["a: 1"]),
+            (&["RPUSH a 1", POP, "SADD a 2"], &["a: 2", "beside: 1"]),
+        ] {
+            let (served, mut connection) = served(level).await;
+            let number = Backups::begin(&served.store).await.unwrap();
+            run_whole(&served.store, &mut connection, lines).await;
+            assert_eq!(in_backup(&served.store, Some(number)), expected, "{lines:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn it_is_kept_until_the_backups_that_were_under_way_have_ended_or_are_silent() {
+    let (served, mut connection) = served(LEVEL_NEWEST).await;
+    let store = &served.store;
+    let first = Backups::begin(store).await.unwrap();
+    run_whole(store, &mut connection, &["RPUSH a 1 2 3 4", "LMOVE a b LEFT LEFT"]).await;
+    let second = Backups::begin(store).await.unwrap();
+    run_whole(store, &mut connection, &["LMOVE a b LEFT LEFT"]).await;
+    assert_eq!([first, second].map(|number| in_backup(store, Some(number))), [["a: 1 2 3 4"], ["a: 2 3 4"]]);
+    Backups::end(store, second).await.unwrap();
+    for (minutes, is_renewed, ended_below) in [(20, true, first), (40, false, first), (60, false, second + 1)] {
+        store.ahead_ms.store(minutes * 60_000, SeqCst);
+        assert!(!is_renewed || Backups::renew(store, first).await.unwrap());
+        assert_eq!(Backups::ended_below(store).await.unwrap(), ended_below, "after {minutes} minutes");
+    }
+    assert!(!Backups::renew(store, first).await.unwrap(), "it does not come back");
+
+    run_whole(store, &mut connection, &["LMOVE a b LEFT LEFT"]).await;
+    assert_eq!(notes(store).len(), 2, "nothing more is kept");
+    AcrossSlots::new(Arc::new(store.clone())).forget_kept(&notes(store)).await.unwrap();
+    let is_left = |key: &Bytes| Taken::is_content(key) && store.object(key).visible(0).is_some();
+    assert!(notes(store).is_empty() && !store.keys().iter().any(is_left));
+}
+
+/// A node has found a note and then stands still, while another one ends the move.
+#[tokio::test]
+async fn what_is_kept_for_a_backup_does_not_arrive_again() {
+    let (served, mut connection) = served(LEVEL_NEWEST).await;
+    let store = &served.store;
+    Backups::begin(store).await.unwrap();
+    run(&mut connection, "RPUSH a 1").await.unwrap();
+    store.read_only.lock().unwrap().insert(slot(b"b"));
+    run(&mut connection, "LMOVE a b LEFT LEFT").await.unwrap_err();
+    store.read_only.lock().unwrap().clear();
+    store.delay_ms.store(20, SeqCst);
+    let (across_slots, note) = (AcrossSlots::new(Arc::new(store.clone())), notes(store).remove(0));
+    let mut slow = Box::pin(across_slots.end_transfer(&note));
+    assert!(futures::poll!(&mut slow).is_pending());
+    tokio::time::sleep(Duration::from_millis(30)).await;
+    assert!(futures::poll!(&mut slow).is_pending());
+    across_slots.end_transfer(&note).await.unwrap();
+    store.collect();
+    slow.await.unwrap();
+    assert_eq!(seen(&mut connection, &["LRANGE a 0 -1", "LRANGE b 0 -1"]).await, ["", "1"]);
+}
+
 #[tokio::test]
 async fn what_is_on_its_way_is_no_key_and_goes_with_all_others() {
     let (served, mut connection) = served(LEVEL_NEWEST).await;
@@ -215,14 +309,7 @@ async fn what_is_on_its_way_is_no_key_and_goes_with_all_others() {
     served.store.read_only.lock().unwrap().clear();
     let all = ["DBSIZE", "KEYS *", "RANDOMKEY", "EXISTS a b"];
     assert_eq!(seen(&mut connection, &all).await, ["0", "", "", "0"]);
-    // A backup has it all the same, unless it arrives in a moment.
-    for (later_ms, expected) in [(0, 0), (60_000, 1)] {
-        let mut items = Items::new(served.store.now_ms() + later_ms);
-        let all = served.store.keys().into_iter().map(|key| (served.store.object(&key), key));
-        let found: Vec<_> = all.filter_map(|(object, key)| items.add(key, object).unwrap()).collect();
-        assert_eq!(found.len(), expected);
-        assert!(found.iter().all(|item| item.key.starts_with(b"annulus-moved:")));
-    }
+    assert_eq!(in_backup(&served.store, None), ["a: 1 2 3"], "a backup has it all the same");
     run(&mut connection, "FLUSHALL").await.unwrap();
     assert!(notes(&served.store).is_empty());
 }
