@@ -409,6 +409,22 @@ fn a_backup_without_room_ends_at_once_and_says_so() -> anyhow::Result<()> {
     ring.stop()
 }
 
+/// It cannot note in the cluster that it is under way.
+#[test]
+fn a_cluster_with_full_disks_is_backed_up() -> anyhow::Result<()> {
+    let mut ring = Ring::start(&["--nodes", "3", "--partitions", "16"])?;
+    let folder = tempfile::tempdir()?;
+    set_all(&mut connect(&ring, 0)?, (0..100).map(|number| (format!("key:{number}"), b"x".to_vec())))?;
+    ring.stop()?;
+    let full = [("ANNULUS_DISK_RESERVE_BYTES", "1000000000000000")];
+    ring.supervisor = supervise(ring.dir.path(), ring.resp_port, &full, &[])?;
+    let made = guest(&ring, &["backup", "--to", &format!("file://{}", folder.path().display())])?;
+    let said = report(&made)?;
+    ensure!(made.status.success() && said["keys"] == 100, "{said}");
+    ensure!(said["message"].to_string().contains("may be missing"), "{said}");
+    ring.stop()
+}
+
 /// What was lost is not in the newest backup, and must not go with the older ones.
 #[test]
 fn a_loss_takes_neither_the_good_backup_nor_its_place() -> anyhow::Result<()> {
