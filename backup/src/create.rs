@@ -8,7 +8,7 @@ use crate::keep::{Keep, Sorted};
 use crate::manifest::{backups, is_of_backup, name_at, rfc3339, unfinished};
 use crate::progress::{Phase, Progress};
 use crate::reader::{LOOK_PAUSE, Reader, no_ring, span_slots};
-use crate::under_way::{self, UNKNOWN_TO_NODES};
+use crate::under_way::{self, MOVES_NOT_KEPT};
 use crate::{Error, Folder, Manifest};
 use annulus_redis::rdb::Piece;
 use dynamo::ring::Ring;
@@ -110,7 +110,7 @@ pub async fn create(
     let reader = Arc::new(Reader::new(cluster.clone(), options.bytes_per_second, options.wait_max));
     let bytes = reader.wait_for_holders(progress).await?;
     let manifest = match begun {
-        Some(begun) if under_way::goes_on(&*cluster, begun.number).await? => begun,
+        Some(begun) if begun.number.is_none() || under_way::goes_on(&*cluster, begun.number).await? => begun,
         _ => {
             let number = under_way::begin(&*cluster).await;
             Manifest { encrypted_for, number, ..Manifest::begin(&name, id, now_ms) }
@@ -137,7 +137,7 @@ pub async fn create(
         Some(left)
     });
     let said: Vec<&str> =
-        number.is_none().then_some(UNKNOWN_TO_NODES).into_iter().chain(said.as_deref()).collect();
+        manifest.number.is_none().then_some(MOVES_NOT_KEPT).into_iter().chain(said.as_deref()).collect();
     progress.update(|report| report.message = said.join("; "));
     Ok(manifest)
 }
@@ -198,7 +198,8 @@ async fn write_all(
     let (folder, file_bytes, recipient) = (folder.clone(), options.file_bytes, options.recipient);
     let mut writer = Writer { folder, manifest, open: None, noted_files, file_bytes, recipient };
     let number = writer.manifest.number;
-    under_way::during(&*reader.cluster, number, fill_again(reader, &mut writer, bytes, progress)).await?;
+    writer.manifest.number =
+        under_way::during(&*reader.cluster, number, fill_again(reader, &mut writer, bytes, progress)).await?;
     writer.finish(reader.cluster.now_ms()).await
 }
 

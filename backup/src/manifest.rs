@@ -43,7 +43,7 @@ pub struct Manifest {
     /// How often it was gone on with. Each time, files get other names than before: what was sent earlier may still arrive.
     #[serde(default, skip_serializing_if = "is_first")]
     pub attempt: u32,
-    /// By which the cluster has kept for it what clients have moved between hash slots. Earlier versions had none.
+    /// By which the cluster has kept for it what clients have moved between hash slots. `None`: it has not, as with earlier versions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub number: Option<u64>,
     /// When it began (RFC 3339): what was acknowledged before is in it.

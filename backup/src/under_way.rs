@@ -10,13 +10,13 @@ use tokio::time::{Instant, sleep};
 const ASK_MAX: Duration = Duration::from_secs(20);
 const RENEW_PAUSE: Duration = Duration::from_secs(60);
 
-/// What is said of a backup that has no number.
-pub(crate) const UNKNOWN_TO_NODES: &str = "the cluster took no write when the backup began: what clients have moved to another hash slot meanwhile may be missing in it";
+/// What is said of a backup that has no number at its end.
+pub(crate) const MOVES_NOT_KEPT: &str = "what clients have moved to another hash slot during the backup may be missing in it: the nodes took no writes, or had no room to keep it";
 
 /// The number of a backup that begins. `None`: it has none, which is better than no backup.
 pub(crate) async fn begin(cluster: &dyn Cluster) -> Option<u64> {
     let begun = patiently(|| cluster.begin_backup()).await;
-    begun.inspect_err(|error| tracing::warn!(%error, "{UNKNOWN_TO_NODES}")).ok()
+    begun.inspect_err(|error| tracing::warn!(%error, "{MOVES_NOT_KEPT}")).ok()
 }
 
 /// Whether everything was kept for a backup so far.
@@ -25,28 +25,24 @@ pub(crate) async fn goes_on(cluster: &dyn Cluster, number: Option<u64>) -> Resul
     patiently(|| cluster.renew_backup(number)).await
 }
 
-/// Does the work of a backup, and says meanwhile that it goes on. Fails unless everything was kept until its end.
-pub(crate) async fn during<T>(
+/// Does the work of a backup, and says meanwhile that it goes on. Returns its number if everything was kept until the end.
+pub(crate) async fn during(
     cluster: &dyn Cluster,
     number: Option<u64>,
-    work: impl Future<Output = Result<T, Error>>,
-) -> Result<T, Error> {
+    work: impl Future<Output = Result<(), Error>>,
+) -> Result<Option<u64>, Error> {
     let renewing = async {
         loop {
             sleep(RENEW_PAUSE).await;
             let _ = goes_on(cluster, number).await;
         }
     };
-    let done = tokio::select! {
+    tokio::select! {
         done = work => done?,
         never = renewing => never,
-    };
-    match number.is_none() || goes_on(cluster, number).await? {
-        true => Ok(done),
-        false => Err(Error::Cluster(String::from(
-            "the nodes have given the backup up, since they did not hear of it for long; the next attempt begins anew",
-        ))),
     }
+    let is_kept = goes_on(cluster, number).await?;
+    Ok(number.filter(|_| is_kept))
 }
 
 /// Has nodes delete what they have kept. If they do not hear of it, they do so later.

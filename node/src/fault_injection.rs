@@ -29,7 +29,7 @@ pub const fn is(_bug: &str) -> bool {
 #[must_use]
 pub fn after_merge(mine: &Object, theirs: &Object) -> Option<Change> {
     let number = |object: &Object| {
-        let counter = object.visible(0).filter(|_| object.siblings().next().is_none())?;
+        let counter = object.visible(0).filter(|_| object.is_of_transactions())?;
         std::str::from_utf8(&counter.string()).ok()?.parse::<i64>().ok()
     };
     if is("increments-added-up") {

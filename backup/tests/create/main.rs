@@ -104,7 +104,7 @@ async fn a_program_that_is_killed_leaves_no_backup_and_the_next_one_goes_on() {
 
 /// What clients have moved since is not kept for it.
 #[tokio::test]
-async fn a_backup_that_nodes_have_given_up_is_not_completed_and_begins_anew() {
+async fn a_backup_that_nodes_have_given_up_is_completed_and_says_so() {
     let (place, to) = folder();
     let cluster = cluster(-1, Duration::from_millis(1));
     let (name, progress) = (options("one"), Progress::default());
@@ -114,12 +114,10 @@ async fn a_backup_that_nodes_have_given_up_is_not_completed_and_begins_anew() {
         }
         cluster.0.number.store(2, Relaxed);
     });
-    let error = ended.unwrap_err();
-    assert!(!error.is_final() && error.to_string().contains("given the backup up"), "{error}");
-    assert!(backups(&to).await.unwrap().is_empty());
-    let manifest = create(cluster, &to, &name, &progress).await.unwrap();
+    let manifest = ended.unwrap();
     check(&place, &manifest);
-    assert_eq!((manifest.number, &*manifest.files[0].name), (Some(2), "00001-1.rdb.gz"));
+    assert_eq!(manifest.number, None);
+    assert!(progress.report().message.contains("may be missing"), "{}", progress.report().message);
 }
 
 #[tokio::test(start_paused = true)]

@@ -161,13 +161,6 @@ impl Replica {
         object.max_timestamp().is_some_and(|newest| self.is_flushed(key, newest))
     }
 
-    /// The same of an object as it is stored.
-    #[must_use]
-    pub fn hides_encoded(&self, key: &[u8], object: &[u8]) -> bool {
-        self.flushed.of(key) > Hlc::default()
-            && Object::decode(Bytes::copy_from_slice(object)).is_ok_and(|object| self.hides(key, &object))
-    }
-
     /// An object as it is shown: without what is gone.
     #[must_use]
     pub fn without_flushed(&self, key: &[u8], object: Object) -> Object {

@@ -5,12 +5,15 @@ use super::packed::{Packer, unpack};
 use super::page::PageError;
 use super::pull::Puller;
 use crate::peers::{CallError, Peers, call, unreadable};
-use crate::replica::{Replica, storage_key, token_and_key};
+use crate::replica::{storage_key, token_and_key};
 use crate::ring_state::Installed;
 use crate::storage::{EngineError, Frozen, ScanRange, Space};
 use annulus_proto::uuid_bytes;
 use annulus_proto::v1::{ExportRequest, PageReply, SlotRange};
+use annulus_redis::database::Database;
 use bytes::Bytes;
+use dynamo::hlc::Hlc;
+use dynamo::object::Object;
 use dynamo::preference::MemberIndex;
 use dynamo::ring::RingView;
 use dynamo::token::{Token, slot_tokens};
@@ -39,7 +42,8 @@ const PAGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Some hash slots of this node as they were at one moment.
 struct Export {
     frozen: Box<dyn Frozen>,
-    replica: Arc<Replica>,
+    /// Until when each database was flushed at that moment: a key that is asked for again has to be what it was.
+    flushed_until: Vec<u64>,
     installed: Arc<Installed>,
     after: Option<Bytes>,
     _permit: OwnedSemaphorePermit,
@@ -103,7 +107,7 @@ impl Export {
         // Had the lists changed before that moment, some of it might have been dropped already.
         let installed = ring.load().unwrap_or(installed);
         check(&installed, first, last, slots.placement_epoch)?;
-        Ok(Self { frozen, replica: replica.clone(), installed, after: None, _permit: permit })
+        Ok(Self { frozen, flushed_until: replica.flushed_until(), installed, after: None, _permit: permit })
     }
 
     fn answer(&mut self, request: &ExportRequest) -> Result<PageReply, EngineError> {
@@ -127,7 +131,9 @@ impl Export {
 
     /// Whether an object is part of what clients see: a database that was flushed is empty, also in a backup.
     fn is_shown(&self, key: &[u8], object: &[u8]) -> bool {
-        !self.replica.hides_encoded(key, object)
+        let until = Hlc(self.flushed_until.get(usize::from(Database::of(key).number())).copied().unwrap_or(0));
+        let newest = || Object::decode(Bytes::copy_from_slice(object)).ok()?.max_timestamp();
+        until == Hlc::default() || newest().is_none_or(|newest| newest > until)
     }
 
     /// Adds the next items. Returns whether there are more.

@@ -9,6 +9,7 @@ use crate::peers::Peers;
 use crate::replica::{NOTES_PAUSE_MS, Replica, SlotScan, split_storage_key};
 use crate::ring_state::{Installed, RingState};
 use crate::storage::{EngineError, ScanRange, Space};
+use annulus_engine::DiskSpace;
 use annulus_proto::v1::{CollectReply, CollectRequest, DeadObject};
 use annulus_redis::{kept_for_backup, transfer_is_due_from_ms};
 use bytes::Bytes;
@@ -51,6 +52,7 @@ pub struct Collector {
     leader: Leader,
     pause: Duration,
     notes_max: usize,
+    disk_reserve_bytes: u64,
     view: Mutex<CollectorView>,
     news: News,
     sweeps: Mutex<VecDeque<Sweep>>,
@@ -101,12 +103,19 @@ impl Collector {
             replica,
             pause: limits.collect_pause,
             notes_max: limits.notes_max,
+            disk_reserve_bytes: limits.disk_reserve_bytes,
             view: Mutex::default(),
             news,
             sweeps: Mutex::default(),
             more_sweeps: Notify::new(),
             backups_ended_below: AtomicU64::new(0),
         })
+    }
+
+    /// The disk without its reserve. `None`: it does not tell.
+    fn spare_disk(&self) -> Option<DiskSpace> {
+        let disk = self.replica.engine().disk().ok()?;
+        Some(DiskSpace { bytes_free: disk.bytes_free.saturating_sub(self.disk_reserve_bytes), ..disk })
     }
 
     /// What is to be removed next of this node's partitions. Waits until there is anything.
@@ -319,6 +328,7 @@ impl Collector {
                         dead.extend(noted(installed, token, &key, &object));
                     }
                     pages.add(&key, encoded.len());
+                    kept.count(&key, encoded.len());
                     let (fields, transfer) =
                         (object.fields_expire_from_ms(), transfer_is_due_from_ms(&key, &object));
                     if let Some(backup) = kept_for_backup(&key) {
@@ -342,7 +352,7 @@ impl Collector {
                     } else {
                         self.add_sweeps(slot_number, pages.unnamed(&self.replica, &installed.view)?);
                     }
-                    self.add_sweeps(slot_number, others.into_iter().chain(kept.sweeps()));
+                    self.add_sweeps(slot_number, others.into_iter().chain(kept.sweeps(|| self.spare_disk())));
                     return Ok((dead, items));
                 }
             }

@@ -5,7 +5,9 @@
 use super::Collector;
 use crate::replica::{Replica, storage_key};
 use crate::storage::EngineError;
+use annulus_engine::DiskSpace;
 use annulus_redis::collections::{PageKey, named_by};
+use annulus_redis::rdb::Taken;
 use annulus_redis::store::{Consistency, HELD_BYTES_MAX, KeyValue};
 use annulus_redis::{AcrossSlots, Backups, events_of_program, expire_program, has_left_fields, sweep_program};
 use bytes::Bytes;
@@ -27,6 +29,12 @@ const NOTED_MAX: usize = 16 * PAGES_MAX;
 const COLLECTIONS_MAX: usize = 4096;
 /// Most moves of a hash slot of which what was kept is deleted in one round.
 const KEPT_MAX: usize = 16_384;
+/// Most bytes that a hash slot keeps for backups, which hold them in memory, and what each move counts for besides.
+const KEPT_BYTES_MAX: usize = 64 << 20;
+const KEPT_NOTE_BYTES: usize = 256;
+/// Nothing is kept once less than this part of a disk is free above its reserve, and less than so many bytes.
+const FREE_PART_MIN: u64 = 10;
+const FREE_BYTES_MIN: u64 = 2 << 30;
 
 /// What is to be removed in one step.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,8 +47,8 @@ pub(crate) enum Sweep {
     Transfer(Bytes),
     /// What was kept of such moves in one slot for backups that have ended, by its notes.
     Kept(Vec<Bytes>),
-    /// Nothing yet: it is asked which backups have ended.
-    Backups,
+    /// Nothing yet: it is asked which backups have ended. Without room, nothing is kept for any of them any more.
+    Backups { has_room: bool },
 }
 
 impl Sweep {
@@ -59,21 +67,33 @@ impl Sweep {
 pub(super) struct Kept {
     needless: Vec<Bytes>,
     are_needed: bool,
+    bytes: usize,
 }
 
 impl Kept {
     /// Takes note of one.
     pub(super) fn add(&mut self, note: Bytes, is_needed: bool) {
         self.are_needed |= is_needed;
+        self.bytes += KEPT_NOTE_BYTES;
         if !is_needed && self.needless.len() < KEPT_MAX {
             self.needless.push(note);
         }
     }
 
-    /// What is to be done about them.
-    pub(super) fn sweeps(self) -> impl Iterator<Item = Sweep> {
+    /// Counts any other object, if it is what was moved.
+    pub(super) fn count(&mut self, key: &[u8], bytes: usize) {
+        self.bytes += if Taken::is_content(key) { bytes } else { 0 };
+    }
+
+    /// What is to be done about them. `spare`: the disk, without its reserve. Once that is full, what is kept could not even be deleted.
+    pub(super) fn sweeps(self, spare: impl FnOnce() -> Option<DiskSpace>) -> impl Iterator<Item = Sweep> {
+        let is_free = |disk: DiskSpace| disk.bytes_free >= FREE_BYTES_MIN.min(disk.bytes_total / FREE_PART_MIN);
+        // What earlier backups have left is about to go.
+        let is_little = self.bytes <= KEPT_BYTES_MAX || !self.needless.is_empty();
+        let backups =
+            self.are_needed.then(|| Sweep::Backups { has_room: is_little && spare().is_none_or(is_free) });
         let needless = (!self.needless.is_empty()).then_some(Sweep::Kept(self.needless));
-        needless.into_iter().chain(self.are_needed.then_some(Sweep::Backups))
+        needless.into_iter().chain(backups)
     }
 }
 
@@ -170,8 +190,8 @@ pub async fn sweep_collections(store: Arc<dyn KeyValue>, collector: Arc<Collecto
                 }
                 continue;
             }
-            Sweep::Backups => {
-                match Backups::ended_below(&*store).await {
+            Sweep::Backups { has_room } => {
+                match Backups::ended_below(&*store, *has_room).await {
                     Ok(number) => collector.backups_ended_below.store(number, Relaxed),
                     Err(error) => tracing::debug!(%error, "asking which backups have ended"),
                 }
@@ -202,6 +222,18 @@ pub async fn sweep_collections(store: Arc<dyn KeyValue>, collector: Arc<Collecto
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn what_is_kept_for_backups_has_a_bound_and_fills_no_disk() {
+        let has_room = |moves, bytes_free| {
+            let mut kept = Kept::default();
+            (0..moves).for_each(|_| kept.add(Bytes::new(), true));
+            let sweeps: Vec<_> = kept.sweeps(|| Some(DiskSpace { bytes_free, bytes_total: 1 << 30 })).collect();
+            sweeps == [Sweep::Backups { has_room: true }]
+        };
+        assert!(has_room(100_000, 200 << 20));
+        assert!(!has_room(300_000, 200 << 20) && !has_room(1, 100 << 20));
+    }
 
     #[test]
     fn a_step_has_no_more_pages_than_can_be_read_together() {

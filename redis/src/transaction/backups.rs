@@ -69,13 +69,14 @@ impl Backups {
         Self::change(store, |backups, _| backups.heard_ms.retain(|other, _| *other != number)).await.map(drop)
     }
 
-    /// Gives up those that are silent. Returns a number below which none is under way, now or later.
+    /// Gives up those that are silent, or all if there is no room for what they need. Returns a number below which none is under way, now
+    /// or later.
     ///
     /// # Errors
     /// [`RequestError`].
-    pub async fn ended_below(store: &dyn KeyValue) -> Result<u64, RequestError> {
+    pub async fn ended_below(store: &dyn KeyValue, has_room: bool) -> Result<u64, RequestError> {
         let left = Self::change(store, |backups, now_ms| {
-            backups.heard_ms.retain(|_, heard_ms| *heard_ms + COSTLY_SILENCE_MS_MAX > now_ms);
+            backups.heard_ms.retain(|_, heard_ms| has_room && *heard_ms + COSTLY_SILENCE_MS_MAX > now_ms);
         });
         let left = left.await?;
         Ok(left.heard_ms.keys().next().copied().unwrap_or(left.last + 1))

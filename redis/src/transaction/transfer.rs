@@ -120,7 +120,8 @@ impl Origin {
             Id::Lmove | Id::Blmove if moved.arguments[3].eq_ignore_ascii_case(b"left") => Part::First,
             _ => Part::Last,
         };
-        let (source, id, begun_ms) = (moved.source(), transfer.id, transfer.begun_ms);
+        // A copy: the note is a slice of all that came with it.
+        let (source, id, begun_ms) = (Bytes::copy_from_slice(&moved.source()), transfer.id, transfer.begun_ms);
         Some((transfer.stored(&source, Hidden::Content), Self { source, part, id, begun_ms }))
     }
 }

@@ -267,9 +267,12 @@ async fn it_is_kept_until_the_backups_that_were_under_way_have_ended_or_are_sile
     for (minutes, is_renewed, ended_below) in [(20, true, first), (40, false, first), (60, false, second + 1)] {
         store.ahead_ms.store(minutes * 60_000, SeqCst);
         assert!(!is_renewed || Backups::renew(store, first).await.unwrap());
-        assert_eq!(Backups::ended_below(store).await.unwrap(), ended_below, "after {minutes} minutes");
+        assert_eq!(Backups::ended_below(store, true).await.unwrap(), ended_below, "after {minutes} minutes");
     }
     assert!(!Backups::renew(store, first).await.unwrap(), "it does not come back");
+    let third = Backups::begin(store).await.unwrap();
+    assert_eq!(Backups::ended_below(store, false).await.unwrap(), third + 1, "there is no room");
+    assert!(!Backups::renew(store, third).await.unwrap());
 
     run_whole(store, &mut connection, &["LMOVE a b LEFT LEFT"]).await;
     assert_eq!(notes(store).len(), 2, "nothing more is kept");
