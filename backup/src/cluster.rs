@@ -16,7 +16,7 @@ pub trait Cluster: Send + Sync + 'static {
     fn ring(&self) -> Option<Arc<RingView>>;
 
     /// What a member says of itself.
-    async fn look(&self, member: MemberIndex) -> Result<Look, String>;
+    async fn look(&self, member: MemberIndex) -> Result<MemberStatus, String>;
 
     /// What a member holds of some hash slots of one partition, all of it as it is now: every write that it has acknowledged
     /// before, and of a transaction all or nothing. Refused if the member has other lists than `view` says.
@@ -42,7 +42,7 @@ pub trait Cluster: Send + Sync + 'static {
 
 /// What a member says of itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Look {
+pub struct MemberStatus {
     /// Members that it keeps writes for, since they were away.
     pub keeps_for: BTreeSet<Uuid>,
     /// Keys of the partitions that it owns.

@@ -3,9 +3,10 @@
 use crate::cluster::Cluster;
 use crate::encryption::Recipient;
 use crate::file::OpenFile;
+use crate::folder::is_of_backup;
 use crate::follow::Takeover;
 use crate::keep::{Keep, Sorted};
-use crate::manifest::{backups, is_of_backup, name_at, rfc3339, unfinished};
+use crate::manifest::{backups, name_at, rfc3339, unfinished};
 use crate::progress::{Phase, Progress};
 use crate::reader::{LOOK_PAUSE, Reader, no_ring, span_slots};
 use crate::under_way::{self, MOVES_NOT_KEPT};

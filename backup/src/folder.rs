@@ -4,7 +4,6 @@
 //! removed may be gone already, and a file whose [`Upload`] fails in the end may be there.
 
 use crate::error::{is_final, say};
-use crate::manifest::{UNFINISHED, is_of_backup};
 use crate::{Error, stores};
 use bytes::Bytes;
 use flate2::Crc;
@@ -18,6 +17,10 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use url::Url;
 
+/// The manifest of a finished backup.
+pub(crate) const MANIFEST: &str = "manifest.json";
+/// That of one which is being written, to go on with.
+pub(crate) const UNFINISHED: &str = "unfinished.json";
 /// What is sent or received at once.
 const PART_BYTES: usize = 8 << 20;
 /// Parts under way at once.
@@ -312,4 +315,15 @@ where
         pause *= 2;
     }
     request().await
+}
+
+/// Whether backups write files of this name.
+pub(crate) fn is_of_backup(file: &str) -> bool {
+    let is_number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
+    let is_data = |name: &str| {
+        let (number, again) = name.split_once('-').unwrap_or((name, "0"));
+        number.len() >= 5 && is_number(number) && is_number(again)
+    };
+    let data = file.strip_suffix(".age").unwrap_or(file).strip_suffix(".rdb.gz");
+    file == MANIFEST || file == UNFINISHED || data.is_some_and(is_data)
 }

@@ -5,7 +5,7 @@
 //! for a holder counts as missing until the holder has it: it is not read then. And a member that has not said for whom it
 //! keeps writes may have the only other copy of one: in its place one more holder is read.
 
-use crate::cluster::Look;
+use crate::cluster::MemberStatus;
 use dynamo::preference::MemberIndex;
 use dynamo::ring::{Member, Placement, Ring};
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,7 +24,7 @@ pub(crate) struct Choice {
 
 impl Kept {
     /// A member was asked after the backup began.
-    pub(crate) fn heard(&mut self, member: Uuid, look: &Look) {
+    pub(crate) fn heard(&mut self, member: Uuid, look: &MemberStatus) {
         match self.0.get_mut(&member) {
             // What is new was written later.
             Some(kept_for) => kept_for.retain(|target| look.keeps_for.contains(target)),
@@ -89,8 +89,8 @@ mod tests {
         Placement { preference, pending: None, epoch: 1 }
     }
 
-    fn keeps_for(targets: &[u16]) -> Look {
-        Look { keeps_for: targets.iter().map(|&index| id(index)).collect(), ..Look::default() }
+    fn keeps_for(targets: &[u16]) -> MemberStatus {
+        MemberStatus { keeps_for: targets.iter().map(|&index| id(index)).collect(), ..MemberStatus::default() }
     }
 
     const MAJORITIES: Quorums = Quorums { n: 3, r: 2, w: 2, sloppy: true };
@@ -98,7 +98,7 @@ mod tests {
     #[test]
     fn a_holder_is_read_once_it_has_what_was_kept_for_it() {
         let (ring, mut kept) = (ring(4, MAJORITIES), Kept::default());
-        (1..4).for_each(|member| kept.heard(id(member), &Look::default()));
+        (1..4).for_each(|member| kept.heard(id(member), &MemberStatus::default()));
         kept.heard(id(0), &keeps_for(&[2, 3]));
         let choice = kept.choose(&ring, &of(&[1, 2, 3]));
         assert_eq!(choice, Choice { holders: vec![MemberIndex(1)], needed: 2 });
@@ -111,7 +111,7 @@ mod tests {
     #[test]
     fn for_a_member_that_does_not_answer_another_holder_is_read() {
         let (ring, mut kept) = (ring(4, MAJORITIES), Kept::default());
-        (0..3).for_each(|member| kept.heard(id(member), &Look::default()));
+        (0..3).for_each(|member| kept.heard(id(member), &MemberStatus::default()));
         assert_eq!(kept.choose(&ring, &of(&[0, 1, 2])).needed, 3, "node 3 may keep a write for any of them");
         assert_eq!(kept.choose(&ring, &of(&[1, 2, 3])).needed, 2, "a holder keeps none for another");
         let strict = Ring { quorums: Quorums { sloppy: false, ..MAJORITIES }, ..ring };

@@ -6,7 +6,6 @@
 //! What was [taken](Taken) from keys waits with them, and so do the small lists and sets that it may go back to.
 
 use crate::merge::Merged;
-use crate::reader::Batch;
 use annulus_redis::collections::{PageKey, named_by};
 use annulus_redis::rdb::{Items, Taken};
 use bytes::Bytes;
@@ -92,7 +91,7 @@ impl Large {
 
     /// The next collection; `None`: that was all. If something of it is missing, it waits until `batch`, and all `batches` before, are
     /// written: so there is one such collection in memory at a time.
-    pub(crate) async fn next<B: Batch>(
+    pub(crate) async fn next<B: Default>(
         &mut self,
         now_ms: u64,
         merged: &mut Merged,

@@ -29,7 +29,7 @@ mod restore;
 mod stores;
 mod under_way;
 
-pub use cluster::{Cluster, Look, Pages};
+pub use cluster::{Cluster, MemberStatus, Pages};
 pub use create::{Options, create};
 pub use encryption::{Identity, Recipient};
 pub use error::Error;

@@ -2,6 +2,7 @@
 
 use crate::encryption::Identity;
 use crate::file::{Received, read_whole};
+use crate::folder::{MANIFEST, UNFINISHED};
 use crate::reader::SPAN_SLOTS_MAX;
 use crate::{Error, Folder};
 use futures::{StreamExt, TryStreamExt};
@@ -10,10 +11,6 @@ use std::io::Read;
 use std::time::{Duration, UNIX_EPOCH};
 use uuid::Uuid;
 
-/// Of the finished backup.
-const MANIFEST: &str = "manifest.json";
-/// The same of one that is being written, to go on with.
-pub(crate) const UNFINISHED: &str = "unfinished.json";
 /// What manifests begin to say. Another number means that older programs cannot read the files.
 const FORMAT: &str = "annulus backup 1";
 /// Files of the same name that do not begin so are other programs'.
@@ -165,17 +162,6 @@ impl Manifest {
     pub(crate) fn names(&self, file: &str) -> bool {
         file == MANIFEST || self.files.iter().any(|own| own.name == file)
     }
-}
-
-/// Whether backups write files of this name.
-pub(crate) fn is_of_backup(file: &str) -> bool {
-    let is_number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
-    let is_data = |name: &str| {
-        let (number, again) = name.split_once('-').unwrap_or((name, "0"));
-        number.len() >= 5 && is_number(number) && is_number(again)
-    };
-    let data = file.strip_suffix(".age").unwrap_or(file).strip_suffix(".rdb.gz");
-    file == MANIFEST || file == UNFINISHED || data.is_some_and(is_data)
 }
 
 /// The finished backups in a folder, the newest first.

@@ -1,7 +1,7 @@
 //! Reading all keys of a cluster, hash slot by hash slot, from as many holders of each as a read asks.
 
 use crate::Error;
-use crate::cluster::{Cluster, Look};
+use crate::cluster::{Cluster, MemberStatus};
 use crate::holders::Kept;
 use crate::large::Large;
 use crate::merge::Merged;
@@ -98,7 +98,7 @@ impl Reader {
     }
 
     /// Asks the members that have not said yet that they keep no writes from before. Returns what all say that answer.
-    async fn look(&self, view: &RingView) -> Vec<Look> {
+    async fn look(&self, view: &RingView) -> Vec<MemberStatus> {
         let members = view.ring().members.iter().filter(|member| !member.gone);
         let asked = members.map(|member| async move { (member, self.cluster.look(member.index).await) });
         let mut looks = Vec::new();

@@ -13,7 +13,7 @@ use crate::ring_state::InstallError;
 use crate::storage::MemoryEngine;
 use crate::sync::Exporting;
 use crate::tls::Tls;
-use annulus_backup::{Cluster, Look, Pages};
+use annulus_backup::{Cluster, MemberStatus, Pages};
 use annulus_proto::v1::control_client::ControlClient;
 use annulus_proto::v1::{GetRingRequest, NodeStatus, SignedRing, StatusRequest};
 use annulus_redis::Backups;
@@ -119,13 +119,13 @@ impl Cluster for Guest {
         self.coordinator.ring()
     }
 
-    async fn look(&self, member: MemberIndex) -> Result<Look, String> {
+    async fn look(&self, member: MemberIndex) -> Result<MemberStatus, String> {
         let status = self.status(member).await.map_err(|error| error.to_string())?;
         if status.epoch == 0 {
             return Err(String::from("it has no ring"));
         }
         let keeps_for = status.hinted.iter().filter_map(|id| Uuid::from_slice(id).ok()).collect();
-        Ok(Look { keeps_for, keys_owned: status.keys_owned, bytes: status.bytes })
+        Ok(MemberStatus { keeps_for, keys_owned: status.keys_owned, bytes: status.bytes })
     }
 
     async fn export(

@@ -1,6 +1,6 @@
 //! A cluster in memory whose holders differ, fail and come back.
 
-use annulus_backup::{Cluster, Look, Pages};
+use annulus_backup::{Cluster, MemberStatus, Pages};
 use async_trait::async_trait;
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
@@ -61,8 +61,8 @@ impl Cluster for Shared {
         Some(self.0.view.clone())
     }
 
-    async fn look(&self, _: MemberIndex) -> Result<Look, String> {
-        Ok(Look { keys_owned: KEYS as u64 / 3, bytes: 1 << 30, ..Look::default() })
+    async fn look(&self, _: MemberIndex) -> Result<MemberStatus, String> {
+        Ok(MemberStatus { keys_owned: KEYS as u64 / 3, bytes: 1 << 30, ..MemberStatus::default() })
     }
 
     async fn export(

@@ -12,6 +12,8 @@
 //! Queues store a message first and then its name in a list. Whoever finds the name finds the message, too: slots are stored
 //! in the order in which the program wrote to them, and keys that it only reads are read once more after those that it writes.
 
+mod transfers;
+
 use super::messages::{Answer, Placed, Program, Source, Transfer, Watched};
 use super::program::{Runner, content_hash, state_hash};
 use crate::commands::store::{ATTEMPTS_MAX, read_strictly};
@@ -55,11 +57,11 @@ const STORED_IN_PART: CommandError = CommandError::Fixed(
 
 /// Runs what touches several hash slots.
 pub struct AcrossSlots {
-    pub(super) store: Arc<dyn KeyValue>,
+    store: Arc<dyn KeyValue>,
     runner: Runner,
     /// Slots in which a program of this node was overtaken, and when that was.
     overtaken: Mutex<HashMap<u16, Instant>>,
-    pub(super) transfers: Arc<Semaphore>,
+    transfers: Arc<Semaphore>,
 }
 
 /// What keys hold, or are to hold.
@@ -109,7 +111,7 @@ impl AcrossSlots {
     }
 
     /// Runs a step of a transfer here.
-    pub(super) async fn run_step(
+    async fn run_step(
         &self,
         program: Program,
         keys: Vec<Bytes>,
@@ -244,11 +246,7 @@ impl AcrossSlots {
     }
 
     /// Reads keys, each from a majority.
-    pub(super) async fn read_all(
-        &self,
-        keys: Vec<Bytes>,
-        bytes_max: usize,
-    ) -> Result<Vec<(Bytes, Object)>, RequestError> {
+    async fn read_all(&self, keys: Vec<Bytes>, bytes_max: usize) -> Result<Vec<(Bytes, Object)>, RequestError> {
         let read = |key: Bytes| async move {
             let object = read_strictly(&*self.store, &key).await?;
             Ok::<_, RequestError>((key, object))

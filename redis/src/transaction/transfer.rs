@@ -13,31 +13,27 @@
 //!
 //! A [backup](super::backups) that is under way once the second step has ended may have read the new key before it. Then the hidden key
 //! stays, with a copy of the note, until that backup has ended: it finds what was taken in the old slot, whenever it reads that.
+//!
+//! Here is what each step does, at the leader of its slot. `across_slots/transfers.rs` asks for one after the other.
 
-use super::across_slots::{AcrossSlots, ByKey, placeholder_actor};
-use super::backups::Backups;
 use super::command::{block_on, found};
-use super::messages::{Answer, Placed, Program, Step, Transfer};
+use super::messages::{Program, Step, Transfer};
 use super::snapshot_store::SnapshotStore;
-use crate::broker::events::KeyEvent;
 use crate::catalogue::events::events;
 use crate::catalogue::table::Id;
-use crate::collections::{in_slot, is_page};
-use crate::commands::store::{ATTEMPTS_MAX, Store, parse_database, read_strictly};
+use crate::collections::in_slot;
+use crate::commands::store::{Store, parse_database};
 use crate::commands::{lists, several_keys};
 use crate::database::Database;
 use crate::protocol::error::CommandError;
 use crate::protocol::reply::{Protocol, Reply};
-use crate::store::{Consistency, HELD_BYTES_MAX, KeyValue, RequestError};
+use crate::store::{KeyValue, RequestError};
 use bytes::Bytes;
-use dynamo::hlc::Hlc;
-use dynamo::object::{Object, Payload, Value, stored_string};
-use dynamo::ring::LEVEL_NOTES;
+use dynamo::object::Object;
 use dynamo::token::{SLOTS, slot};
 use prost::Message;
 use std::fmt::Display;
-use std::sync::{Arc, LazyLock};
-use tokio::sync::oneshot;
+use std::sync::LazyLock;
 
 /// How old a note is when its node is taken for gone, in milliseconds.
 const PATIENCE_MS: u64 = 10_000;
@@ -45,17 +41,15 @@ const PATIENCE_MS: u64 = 10_000;
 const MARK_MS: u64 = 30 * 24 * 3_600_000;
 /// Among the numbers below this one is a hash tag of each slot.
 const TAGS_OF_ALL_SLOTS: u32 = 109_758;
-/// Most transfers of which what was kept is deleted in one step.
-const FORGOTTEN_MAX: usize = 128;
 
 /// From then on, its client may have given up and written the new key.
 const LATE_MS: u64 = 1000;
 
 const OVERTAKEN: CommandError =
     CommandError::Fixed("ERR the new key was written meanwhile; what was to get its name has the old one again");
-const UNREADABLE: CommandError = CommandError::Fixed("ERR the transfer cannot be read");
+pub(super) const UNREADABLE: CommandError = CommandError::Fixed("ERR the transfer cannot be read");
 
-/// When it is time to [end](AcrossSlots::end_transfer) a transfer of which this is the note, or to look whether it is still
+/// When it is time to [end](crate::AcrossSlots::end_transfer) a transfer of which this is the note, or to look whether it is still
 /// [kept](kept_for_backup); `None`: it is none.
 #[must_use]
 pub fn transfer_is_due_from_ms(stored: &[u8], object: &Object) -> Option<u64> {
@@ -77,7 +71,7 @@ pub fn kept_for_backup(stored: &[u8]) -> Option<u64> {
 }
 
 /// The same, and the number of the transfer.
-fn kept(stored: &[u8]) -> Option<(u64, u64)> {
+pub(super) fn kept(stored: &[u8]) -> Option<(u64, u64)> {
     let (_, name) = stored.split_last().filter(|_| Hidden::Kept.is(stored))?;
     let (name, id) = name.split_last_chunk()?;
     Some((u64::from_be_bytes(*name.last_chunk()?), u64::from_be_bytes(*id)))
@@ -129,7 +123,7 @@ impl Origin {
 /// What is kept where no client comes.
 #[derive(Clone, Copy)]
 #[repr(u8)]
-enum Hidden {
+pub(super) enum Hidden {
     Note = b'n',
     Content = b'c',
     Mark = b'm',
@@ -144,8 +138,8 @@ impl Hidden {
 }
 
 /// What a command moves, and where.
-struct Moved<'a> {
-    command: Id,
+pub(super) struct Moved<'a> {
+    pub(super) command: Id,
     arguments: &'a [Bytes],
     from: (Database, &'a Bytes),
     to: (Database, &'a Bytes),
@@ -161,7 +155,7 @@ impl Transfer {
         (!is_within_slot).then_some(transfer)
     }
 
-    fn moved(&self) -> Result<Moved<'_>, CommandError> {
+    pub(super) fn moved(&self) -> Result<Moved<'_>, CommandError> {
         let command = self.command.as_ref().ok_or(UNREADABLE)?;
         let (arguments, spec) = (&command.arguments[..], found(&command.arguments)?);
         let database = Database::numbered(command.database).ok_or(UNREADABLE)?;
@@ -181,12 +175,12 @@ impl Transfer {
     }
 
     /// The same as it is stored.
-    fn stored(&self, beside: &[u8], what: Hidden) -> Bytes {
+    pub(super) fn stored(&self, beside: &[u8], what: Hidden) -> Bytes {
         Database::OF_TRANSFERS.stored(&self.hidden(beside, what))
     }
 
     /// Keys of the steps in the slot from which something is taken.
-    fn keys_taken_from(&self, source: &Bytes) -> Vec<Bytes> {
+    pub(super) fn keys_taken_from(&self, source: &Bytes) -> Vec<Bytes> {
         vec![self.stored(source, Hidden::Note), self.stored(source, Hidden::Content), source.clone()]
     }
 
@@ -206,11 +200,11 @@ impl Moved<'_> {
         matches!(self.command, Id::Rename | Id::Renamenx | Id::Move)
     }
 
-    fn source(&self) -> Bytes {
+    pub(super) fn source(&self) -> Bytes {
         self.from.0.stored(self.from.1)
     }
 
-    fn target(&self) -> Bytes {
+    pub(super) fn target(&self) -> Bytes {
         self.to.0.stored(self.to.1)
     }
 
@@ -323,7 +317,7 @@ fn note_events(store: &SnapshotStore, transfer: &Transfer) -> Result<(), Command
 }
 
 /// Whether a reply says that something was moved.
-fn did_something(reply: &Bytes) -> bool {
+pub(super) fn did_something(reply: &Bytes) -> bool {
     !reply.starts_with(b"-") && reply != ":0\r\n" && !Reply::Encoded(reply.clone()).is_null()
 }
 
@@ -338,229 +332,22 @@ pub(crate) fn name_beside(stored: &[u8], id: u64) -> Bytes {
     Bytes::from(format!("annulus-moved:{{{}}}:{id:x}", TAGS[usize::from(slot(stored))]))
 }
 
-impl AcrossSlots {
-    /// Moves something to another slot. It would have done so over what `objects` say that keys hold.
-    pub(super) async fn transfer(
-        self: &Arc<Self>,
-        transfer: Transfer,
-        protocol: u32,
-        consistency: Consistency,
-        objects: ByKey,
-    ) -> Result<Answer, CommandError> {
-        // It is never closed, so there always is a turn.
-        let turn = self.transfers.clone().acquire_owned().await.ok();
-        let (reply_tx, reply) = oneshot::channel();
-        let this = self.clone();
-        let transfer = Transfer { begun_ms: self.store.now_ms(), ..transfer };
-        // A task of its own, which a client that gives up does not stop half way.
-        tokio::spawn(async move {
-            let moved = this.take_and_put(&transfer, protocol, consistency, objects).await;
-            let is_moved = matches!(moved, Ok((_, true)));
-            let _ = reply_tx.send(moved.map(|(answer, _)| answer));
-            if is_moved {
-                // If it fails, the note is found later.
-                let _ = clean_up(&*this.store, &transfer).await;
-            }
-            drop(turn);
-        });
-        reply.await.unwrap_or_else(|_| Err(uncertain("this node is ending")))
-    }
-
-    /// The answer to the client, and whether something was moved.
-    async fn take_and_put(
-        &self,
-        transfer: &Transfer,
-        protocol: u32,
-        consistency: Consistency,
-        mut objects: ByKey,
-    ) -> Result<(Answer, bool), CommandError> {
-        let moved = transfer.moved()?;
-        let source = moved.source();
-        let taken =
-            self.step(transfer, Step::Take, protocol, transfer.keys_taken_from(&source), consistency).await?;
-        if !taken.replies.first().is_some_and(did_something) {
-            return Ok((taken, false));
-        }
-        // Most of its pages are what they were.
-        objects.retain(|key, _| is_page(key) && slot(key) == slot(&source));
-        // From here on something was taken, so an error may not say that nothing was done.
-        let (refusal, put) = self.put(transfer, objects, consistency).await.map_err(uncertain)?;
-        let Some(refusal) = refusal else {
-            let pushes = matches!(moved.command, Id::Lmove | Id::Blmove | Id::Rpoplpush | Id::Brpoplpush);
-            let events = if pushes { [put, taken.events] } else { [taken.events, put] }.concat();
-            return Ok((Answer { events, ..taken }, true));
-        };
-        self.give_back(transfer).await.map_err(uncertain)?;
-        Ok((Answer { replies: vec![refusal], ..Answer::default() }, false))
-    }
-
-    /// Ends a transfer whose node has not ended it, by the key of its note.
-    ///
-    /// # Errors
-    /// Why it has to be tried again later.
-    pub async fn end_transfer(&self, note: &Bytes) -> Result<(), String> {
-        let end = async {
-            let found = read_strictly(&*self.store, note).await?;
-            let Some(note) = found.visible(0).map(|note| note.string()) else { return Ok(()) };
-            let transfer = Transfer::decode(note).map_err(|_| UNREADABLE)?;
-            match self.put(&transfer, ByKey::new(), Consistency::default()).await?.0 {
-                None => clean_up(&*self.store, &transfer).await,
-                Some(_) => self.give_back(&transfer).await,
-            }
-        };
-        end.await.map_err(|error: CommandError| error.to_string())
-    }
-
-    /// Deletes what was [kept](kept_for_backup) in one slot, by the keys of its notes. The backups that it was kept for have to have ended.
-    ///
-    /// # Errors
-    /// Why it has to be tried again later.
-    pub async fn forget_kept(&self, notes: &[Bytes]) -> Result<(), String> {
-        let forget = |notes: &[Bytes]| {
-            let with_content = |note: &Bytes| {
-                let transfer = Transfer { id: kept(note)?.1, ..Transfer::default() };
-                Some([transfer.stored(note, Hidden::Content), note.clone()])
-            };
-            delete(&*self.store, notes.iter().filter_map(with_content).flatten().collect())
-        };
-        for notes in notes.chunks(FORGOTTEN_MAX) {
-            // Together they may be more than a step can read.
-            if forget(notes).await.is_err() {
-                for note in notes.chunks(1) {
-                    forget(note).await.map_err(|error| error.to_string())?;
-                }
-            }
-        }
-        Ok(())
-    }
-
-    async fn step(
-        &self,
-        transfer: &Transfer,
-        step: Step,
-        protocol: u32,
-        keys: Vec<Bytes>,
-        consistency: Consistency,
-    ) -> Result<Answer, CommandError> {
-        let transfer = Some(Transfer { step: step.into(), ..transfer.clone() });
-        let tells_events = self.store.broker().events.is_any();
-        let program = Program { protocol, transfer, tells_events, ..Program::default() };
-        // Earlier nodes do not know the steps. Then they run here, and begin anew when others write the same keys.
-        if self.store.level() < LEVEL_NOTES {
-            return self.run_step(program, keys, consistency).await;
-        }
-        Answer::read(self.store.transact(keys, program.encode_to_vec().into(), consistency).await?)
-    }
-
-    /// Puts what was taken where it belongs. Returns why it cannot be there, as a client is answered, and what has happened to the key
-    /// there.
-    async fn put(
-        &self,
-        transfer: &Transfer,
-        mut objects: ByKey,
-        consistency: Consistency,
-    ) -> Result<(Option<Bytes>, Vec<KeyEvent>), CommandError> {
-        let moved = transfer.moved()?;
-        let (source, target) = (moved.source(), moved.target());
-        let keys = vec![transfer.stored(&target, Hidden::Mark), target];
-        let [content, note] = [Hidden::Content, Hidden::Note].map(|what| transfer.stored(&source, what));
-        let mut wanted = vec![content.clone(), note.clone()];
-        let mut refusal = Bytes::new();
-        for _ in 0..ATTEMPTS_MAX {
-            wanted.iter().for_each(|key| drop(objects.remove(key)));
-            let held: usize = objects.values().map(Object::encoded_len).sum();
-            let put = match self.read_all(wanted.clone(), HELD_BYTES_MAX.saturating_sub(held)).await {
-                Ok(found) => {
-                    objects.extend(found);
-                    // What is only kept for a backup has arrived, perhaps so long ago that nothing is left of its mark.
-                    if objects.remove(&note).is_some_and(|note| note.visible(0).is_none()) {
-                        objects.insert(content.clone(), Object::default());
-                    }
-                    let given = objects.iter().map(|(key, object)| Placed::new(key, object)).collect();
-                    let transfer = Transfer { given, refusal: refusal.clone(), ..transfer.clone() };
-                    self.step(&transfer, Step::Put, 2, keys.clone(), consistency).await
-                }
-                Err(error) => Err(error.into()),
-            };
-            match put {
-                Ok(Answer { replies, elsewhere, events, .. }) if elsewhere.is_empty() => {
-                    return Ok((replies.into_iter().next().filter(|reply| !did_something(reply)), events));
-                }
-                // Pages that are missing, or have changed since they were read.
-                Ok(Answer { elsewhere, .. }) => {
-                    wanted = elsewhere.into_iter().filter(|key| slot(key) == slot(&source)).collect();
-                }
-                // It is too large. That it stays where it is has to be decided, too.
-                Err(error @ (CommandError::Text(_) | CommandError::Request(RequestError::Invalid(_)))) => {
-                    refusal = Reply::from(error).encoded(Protocol::Resp2);
-                    wanted.clear();
-                    objects.clear();
-                }
-                Err(error) => return Err(error),
-            }
-        }
-        Err(CommandError::Contended)
-    }
-
-    /// Returns what cannot be put where it was to go.
-    async fn give_back(&self, transfer: &Transfer) -> Result<(), CommandError> {
-        let moved = transfer.moved()?;
-        let source = moved.source();
-        let keys = transfer.keys_taken_from(&source);
-        let answer = self.step(transfer, Step::GiveBack, 2, keys, Consistency::default()).await?;
-        if let Some(name) = answer.replies.first().filter(|reply| did_something(reply)) {
-            let (key, name) = (String::from_utf8_lossy(&source), String::from_utf8_lossy(name));
-            tracing::warn!(%key, name = name.lines().nth(1), "what was taken from a key could not go back to it");
-        }
-        delete(&*self.store, vec![transfer.stored(&moved.target(), Hidden::Mark)]).await
-    }
-}
-
 /// The error of a command of which others may see the end.
-fn uncertain(why: impl Display) -> CommandError {
+pub(super) fn uncertain(why: impl Display) -> CommandError {
     RequestError::Uncertain(format!("{why}; the command may have taken place, or does so within seconds")).into()
-}
-
-/// Deletes what is left of a transfer that has taken place, as far as no backup needs it.
-async fn clean_up(store: &dyn KeyValue, transfer: &Transfer) -> Result<(), CommandError> {
-    let moved = transfer.moved()?;
-    let source = moved.source();
-    let deleted = |what| Placed::new(&transfer.stored(&source, what), &Object::default());
-    // A backup that is not under way yet finds it under its new key.
-    let content = match Backups::newest(store).await? {
-        None => deleted(Hidden::Content),
-        Some(backup) => {
-            let name = [&backup.to_be_bytes()[..], &transfer.id.to_be_bytes(), &[Hidden::Kept as u8]].concat();
-            let payload = Payload::Bytes(stored_string(transfer.encode_to_vec().into()));
-            let note = Value { timestamp: Hlc::from_wall(store.now_ms()), expires_at_ms: None, payload };
-            let key = Database::OF_TRANSFERS.stored(&in_slot(slot(&source), &name));
-            Placed::new(&key, &Object::default().overwrite(placeholder_actor(), note))
-        }
-    };
-    place(store, vec![content, deleted(Hidden::Note)]).await?;
-    delete(store, vec![transfer.stored(&moved.target(), Hidden::Mark)]).await
-}
-
-/// Deletes keys of one slot in one step.
-async fn delete(store: &dyn KeyValue, keys: Vec<Bytes>) -> Result<(), CommandError> {
-    place(store, keys.iter().map(|key| Placed::new(key, &Object::default())).collect()).await
-}
-
-/// Writes keys of one slot in one step.
-async fn place(store: &dyn KeyValue, placed: Vec<Placed>) -> Result<(), CommandError> {
-    let keys = placed.iter().map(|placed| placed.key.clone()).collect();
-    let program = Program { placed, ..Program::default() };
-    Answer::read(store.transact(keys, program.encode_to_vec().into(), Consistency::default()).await?).map(drop)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::store::{Objects, Programs, Ran, Snapshot};
-    use crate::transaction::messages::Command;
+    use crate::transaction::across_slots::ByKey;
+    use crate::transaction::messages::{Answer, Command, Placed};
     use crate::transaction::program::Runner;
     use dynamo::hlc::Hlc;
     use dynamo::object::{Actor, By};
+    use dynamo::ring::LEVEL_NOTES;
+    use std::sync::Arc;
 
     /// What all keys hold, of both slots.
     #[derive(Default)]

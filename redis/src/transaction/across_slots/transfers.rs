@@ -1,0 +1,235 @@
+//! Takes a [transfer](crate::transaction::transfer) through its steps: at the node that was asked, or at one that has found its note.
+
+use super::{AcrossSlots, ByKey, placeholder_actor};
+use crate::broker::events::KeyEvent;
+use crate::catalogue::table::Id;
+use crate::collections::{in_slot, is_page};
+use crate::commands::store::{ATTEMPTS_MAX, read_strictly};
+use crate::database::Database;
+use crate::protocol::error::CommandError;
+use crate::protocol::reply::{Protocol, Reply};
+use crate::store::{Consistency, HELD_BYTES_MAX, KeyValue, RequestError};
+use crate::transaction::backups::Backups;
+use crate::transaction::messages::{Answer, Placed, Program, Step, Transfer};
+use crate::transaction::transfer::{Hidden, UNREADABLE, did_something, kept, uncertain};
+use bytes::Bytes;
+use dynamo::hlc::Hlc;
+use dynamo::object::{Object, Payload, Value, stored_string};
+use dynamo::ring::LEVEL_NOTES;
+use dynamo::token::slot;
+use prost::Message;
+use std::sync::Arc;
+use tokio::sync::oneshot;
+
+/// Most transfers of which what was kept is deleted in one step.
+const FORGOTTEN_MAX: usize = 128;
+
+impl AcrossSlots {
+    /// Moves something to another slot. It would have done so over what `objects` say that keys hold.
+    pub(super) async fn transfer(
+        self: &Arc<Self>,
+        transfer: Transfer,
+        protocol: u32,
+        consistency: Consistency,
+        objects: ByKey,
+    ) -> Result<Answer, CommandError> {
+        // It is never closed, so there always is a turn.
+        let turn = self.transfers.clone().acquire_owned().await.ok();
+        let (reply_tx, reply) = oneshot::channel();
+        let this = self.clone();
+        let transfer = Transfer { begun_ms: self.store.now_ms(), ..transfer };
+        // A task of its own, which a client that gives up does not stop half way.
+        tokio::spawn(async move {
+            let moved = this.take_and_put(&transfer, protocol, consistency, objects).await;
+            let is_moved = matches!(moved, Ok((_, true)));
+            let _ = reply_tx.send(moved.map(|(answer, _)| answer));
+            if is_moved {
+                // If it fails, the note is found later.
+                let _ = clean_up(&*this.store, &transfer).await;
+            }
+            drop(turn);
+        });
+        reply.await.unwrap_or_else(|_| Err(uncertain("this node is ending")))
+    }
+
+    /// The answer to the client, and whether something was moved.
+    async fn take_and_put(
+        &self,
+        transfer: &Transfer,
+        protocol: u32,
+        consistency: Consistency,
+        mut objects: ByKey,
+    ) -> Result<(Answer, bool), CommandError> {
+        let moved = transfer.moved()?;
+        let source = moved.source();
+        let taken =
+            self.step(transfer, Step::Take, protocol, transfer.keys_taken_from(&source), consistency).await?;
+        if !taken.replies.first().is_some_and(did_something) {
+            return Ok((taken, false));
+        }
+        // Most of its pages are what they were.
+        objects.retain(|key, _| is_page(key) && slot(key) == slot(&source));
+        // From here on something was taken, so an error may not say that nothing was done.
+        let (refusal, put) = self.put(transfer, objects, consistency).await.map_err(uncertain)?;
+        let Some(refusal) = refusal else {
+            let pushes = matches!(moved.command, Id::Lmove | Id::Blmove | Id::Rpoplpush | Id::Brpoplpush);
+            let events = if pushes { [put, taken.events] } else { [taken.events, put] }.concat();
+            return Ok((Answer { events, ..taken }, true));
+        };
+        self.give_back(transfer).await.map_err(uncertain)?;
+        Ok((Answer { replies: vec![refusal], ..Answer::default() }, false))
+    }
+
+    /// Ends a transfer whose node has not ended it, by the key of its note.
+    ///
+    /// # Errors
+    /// Why it has to be tried again later.
+    pub async fn end_transfer(&self, note: &Bytes) -> Result<(), String> {
+        let end = async {
+            let found = read_strictly(&*self.store, note).await?;
+            let Some(note) = found.visible(0).map(|note| note.string()) else { return Ok(()) };
+            let transfer = Transfer::decode(note).map_err(|_| UNREADABLE)?;
+            match self.put(&transfer, ByKey::new(), Consistency::default()).await?.0 {
+                None => clean_up(&*self.store, &transfer).await,
+                Some(_) => self.give_back(&transfer).await,
+            }
+        };
+        end.await.map_err(|error: CommandError| error.to_string())
+    }
+
+    /// Deletes what was [kept](crate::kept_for_backup) in one slot, by the keys of its notes. The backups that it was kept for have to have ended.
+    ///
+    /// # Errors
+    /// Why it has to be tried again later.
+    pub async fn forget_kept(&self, notes: &[Bytes]) -> Result<(), String> {
+        let forget = |notes: &[Bytes]| {
+            let with_content = |note: &Bytes| {
+                let transfer = Transfer { id: kept(note)?.1, ..Transfer::default() };
+                Some([transfer.stored(note, Hidden::Content), note.clone()])
+            };
+            delete(&*self.store, notes.iter().filter_map(with_content).flatten().collect())
+        };
+        for notes in notes.chunks(FORGOTTEN_MAX) {
+            // Together they may be more than a step can read.
+            if forget(notes).await.is_err() {
+                for note in notes.chunks(1) {
+                    forget(note).await.map_err(|error| error.to_string())?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn step(
+        &self,
+        transfer: &Transfer,
+        step: Step,
+        protocol: u32,
+        keys: Vec<Bytes>,
+        consistency: Consistency,
+    ) -> Result<Answer, CommandError> {
+        let transfer = Some(Transfer { step: step.into(), ..transfer.clone() });
+        let tells_events = self.store.broker().events.is_any();
+        let program = Program { protocol, transfer, tells_events, ..Program::default() };
+        // Earlier nodes do not know the steps. Then they run here, and begin anew when others write the same keys.
+        if self.store.level() < LEVEL_NOTES {
+            return self.run_step(program, keys, consistency).await;
+        }
+        Answer::read(self.store.transact(keys, program.encode_to_vec().into(), consistency).await?)
+    }
+
+    /// Puts what was taken where it belongs. Returns why it cannot be there, as a client is answered, and what has happened to the key
+    /// there.
+    async fn put(
+        &self,
+        transfer: &Transfer,
+        mut objects: ByKey,
+        consistency: Consistency,
+    ) -> Result<(Option<Bytes>, Vec<KeyEvent>), CommandError> {
+        let moved = transfer.moved()?;
+        let (source, target) = (moved.source(), moved.target());
+        let keys = vec![transfer.stored(&target, Hidden::Mark), target];
+        let [content, note] = [Hidden::Content, Hidden::Note].map(|what| transfer.stored(&source, what));
+        let mut wanted = vec![content.clone(), note.clone()];
+        let mut refusal = Bytes::new();
+        for _ in 0..ATTEMPTS_MAX {
+            wanted.iter().for_each(|key| drop(objects.remove(key)));
+            let held: usize = objects.values().map(Object::encoded_len).sum();
+            let put = match self.read_all(wanted.clone(), HELD_BYTES_MAX.saturating_sub(held)).await {
+                Ok(found) => {
+                    objects.extend(found);
+                    // What is only kept for a backup has arrived, perhaps so long ago that nothing is left of its mark.
+                    if objects.remove(&note).is_some_and(|note| note.visible(0).is_none()) {
+                        objects.insert(content.clone(), Object::default());
+                    }
+                    let given = objects.iter().map(|(key, object)| Placed::new(key, object)).collect();
+                    let transfer = Transfer { given, refusal: refusal.clone(), ..transfer.clone() };
+                    self.step(&transfer, Step::Put, 2, keys.clone(), consistency).await
+                }
+                Err(error) => Err(error.into()),
+            };
+            match put {
+                Ok(Answer { replies, elsewhere, events, .. }) if elsewhere.is_empty() => {
+                    return Ok((replies.into_iter().next().filter(|reply| !did_something(reply)), events));
+                }
+                // Pages that are missing, or have changed since they were read.
+                Ok(Answer { elsewhere, .. }) => {
+                    wanted = elsewhere.into_iter().filter(|key| slot(key) == slot(&source)).collect();
+                }
+                // It is too large. That it stays where it is has to be decided, too.
+                Err(error @ (CommandError::Text(_) | CommandError::Request(RequestError::Invalid(_)))) => {
+                    refusal = Reply::from(error).encoded(Protocol::Resp2);
+                    wanted.clear();
+                    objects.clear();
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Err(CommandError::Contended)
+    }
+
+    /// Returns what cannot be put where it was to go.
+    async fn give_back(&self, transfer: &Transfer) -> Result<(), CommandError> {
+        let moved = transfer.moved()?;
+        let source = moved.source();
+        let keys = transfer.keys_taken_from(&source);
+        let answer = self.step(transfer, Step::GiveBack, 2, keys, Consistency::default()).await?;
+        if let Some(name) = answer.replies.first().filter(|reply| did_something(reply)) {
+            let (key, name) = (String::from_utf8_lossy(&source), String::from_utf8_lossy(name));
+            tracing::warn!(%key, name = name.lines().nth(1), "what was taken from a key could not go back to it");
+        }
+        delete(&*self.store, vec![transfer.stored(&moved.target(), Hidden::Mark)]).await
+    }
+}
+
+/// Deletes what is left of a transfer that has taken place, as far as no backup needs it.
+async fn clean_up(store: &dyn KeyValue, transfer: &Transfer) -> Result<(), CommandError> {
+    let moved = transfer.moved()?;
+    let source = moved.source();
+    let deleted = |what| Placed::new(&transfer.stored(&source, what), &Object::default());
+    // A backup that is not under way yet finds it under its new key.
+    let content = match Backups::newest(store).await? {
+        None => deleted(Hidden::Content),
+        Some(backup) => {
+            let name = [&backup.to_be_bytes()[..], &transfer.id.to_be_bytes(), &[Hidden::Kept as u8]].concat();
+            let payload = Payload::Bytes(stored_string(transfer.encode_to_vec().into()));
+            let note = Value { timestamp: Hlc::from_wall(store.now_ms()), expires_at_ms: None, payload };
+            let key = Database::OF_TRANSFERS.stored(&in_slot(slot(&source), &name));
+            Placed::new(&key, &Object::default().overwrite(placeholder_actor(), note))
+        }
+    };
+    place(store, vec![content, deleted(Hidden::Note)]).await?;
+    delete(store, vec![transfer.stored(&moved.target(), Hidden::Mark)]).await
+}
+
+/// Deletes keys of one slot in one step.
+async fn delete(store: &dyn KeyValue, keys: Vec<Bytes>) -> Result<(), CommandError> {
+    place(store, keys.iter().map(|key| Placed::new(key, &Object::default())).collect()).await
+}
+
+/// Writes keys of one slot in one step.
+async fn place(store: &dyn KeyValue, placed: Vec<Placed>) -> Result<(), CommandError> {
+    let keys = placed.iter().map(|placed| placed.key.clone()).collect();
+    let program = Program { placed, ..Program::default() };
+    Answer::read(store.transact(keys, program.encode_to_vec().into(), Consistency::default()).await?).map(drop)
+}
