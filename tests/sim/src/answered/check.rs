@@ -2,8 +2,10 @@
 
 use super::{Command, FLUSHED, History, Request, item_of, value_of};
 use crate::changes::Told;
+use crate::check::copies_of_holders;
 use crate::shared::Shared;
 use bytes::Bytes;
+use dynamo::object::Object;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -18,6 +20,9 @@ pub fn number(shared: &Shared, key: &Bytes, shown: u64, began: Duration) {
     let requests = of_key(&history.requests, key);
     if let Some(what) = returned(&requests, shown, began).or_else(|| outlived(&requests, shown, began)) {
         let what = format!("at {:.3} {key:?} shows {shown:#x}: {what}", began.as_secs_f64());
+        for (slot, copy) in copies_of_holders(shared, key) {
+            shared.trace.say(|| format!("n-{slot} has {:?}", copy.map(Object::decode)));
+        }
         shared.find("no-value-comes-back", what);
     }
 }
