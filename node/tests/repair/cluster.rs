@@ -103,7 +103,8 @@ pub fn wall_ms() -> u64 {
 }
 
 pub fn incarnation(node: usize) -> Uuid {
-    Uuid::from_u128(100 + node as u128)
+    // With the bits of a real one, by which transactions are told from plain writes.
+    Uuid::from_u128((1 << 63) + 100 + node as u128)
 }
 
 impl Cluster {

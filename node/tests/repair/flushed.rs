@@ -122,9 +122,12 @@ async fn nothing_counts_on_from_before_a_flush() {
             }
         }));
     }
-    for _ in 0..50 {
+    // From then on, SET takes its turn among the increments.
+    until("it is counted", PATIENCE, async || cluster.stored(0, b"count").is_some()).await;
+    for round in 0..50 {
         let () = ask(&mut first, &format!("SET count {BEFORE}")).await;
-        assert!(ask::<usize>(&mut first, "INCR count").await > BEFORE);
+        let counted: usize = ask(&mut first, "INCR count").await;
+        assert!(counted > BEFORE, "{counted} in round {round}");
         let () = ask(&mut first, "FLUSHDB").await;
         let counted: usize = ask(&mut first, "INCR count").await;
         assert!(counted < BEFORE, "{counted}");
