@@ -343,12 +343,12 @@ fn a_service_account_logs_in_by_its_token() -> anyhow::Result<()> {
     let is_known = |(node, errors)| before.get(node).is_none_or(|before| before == errors);
     ensure!(after.iter().all(is_known), "{before:?} {after:?}");
     std::fs::write(&file, "user somebody on nopass\n")?;
-    let error =
-        eventually("it still has rights", || match redis::cmd("GET").arg("web:a").exec(&mut connection) {
-            Err(error) => Ok(error),
-            Ok(()) => Err((redis::ErrorKind::Client, "it has").into()),
-        })?;
-    ensure!(error.to_string().contains("no rights"), "{error}");
+    // Another error may come first: a node that reads the file while the sidecar logs in closes the connection.
+    eventually("it still has rights", || match redis::cmd("GET").arg("web:a").exec(&mut connection) {
+        Err(error) if error.to_string().contains("no rights") => Ok(()),
+        Err(error) => Err(error),
+        Ok(()) => Err((redis::ErrorKind::Client, "it has").into()),
+    })?;
     Ok(())
 }
 
