@@ -256,10 +256,12 @@ async fn what_a_script_lists_last_is_there_when_it_is_found() {
     const PUT: &str = "redis.call('hset', KEYS[1], ARGV[1], 1) redis.call('rpush', KEYS[2], ARGV[1])";
     const TAKE: &str =
         "local name = redis.call('lpop', KEYS[2]) return {name, name and redis.call('hget', KEYS[1], name)}";
+    // This store gives no turns, and a script that is overtaken 32 times gives up. With fewer messages, none can be.
+    const MESSAGES: usize = 25;
     let served = serve(Memory::new(Limits::default())).await;
     served.store.delay_ms.store(2, SeqCst);
     let client = redis::Client::open(format!("redis://{}", served.address)).unwrap();
-    for (messages, names) in [("a", "b"), ("c", "d")] {
+    for (messages, names) in [("a", "b"), ("c", "d"), ("f", "e"), ("h", "g")] {
         let script = |text: &str| {
             let mut command = redis::cmd("EVAL");
             command.arg(text).arg(2).arg(messages).arg(names);
@@ -267,14 +269,14 @@ async fn what_a_script_lists_last_is_there_when_it_is_found() {
         };
         let mut connection = patient(&client).await;
         let put = async {
-            for number in 0..50 {
+            for number in 0..MESSAGES {
                 script(PUT).arg(number).exec_async(&mut connection).await.unwrap();
             }
         };
         let mut connection = patient(&client).await;
         let take = async {
             let mut taken = 0;
-            while taken < 50 {
+            while taken < MESSAGES {
                 let found: Vec<Option<i64>> = script(TAKE).query_async(&mut connection).await.unwrap();
                 if let [Some(name), message] = found[..] {
                     assert_eq!(message, Some(1), "{name}, which was listed in {names}");
