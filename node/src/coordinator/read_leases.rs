@@ -51,9 +51,10 @@ impl Coordinator {
     /// Asks for a lease for all hash slots that this node would ask the grantor about, and has those compared that it has none for.
     fn ask_for_lease(&self, grantor: Arc<Peer>) {
         // Do not send an earlier release what it does not know.
-        if !grantor.hello().grants_read_leases || !self.all_heed_leases() {
+        let Some(peers_up) = self.peers_up_if_all_heed_leases().filter(|_| grantor.hello().grants_read_leases)
+        else {
             return;
-        }
+        };
         let coordinator = self.clone();
         tokio::spawn(async move {
             let replica = &coordinator.parts.replica;
@@ -62,7 +63,6 @@ impl Coordinator {
             let Some(installed) = coordinator.parts.ring.load() else { return };
             let (now, leases, id) = (Instant::now(), &replica.read_leases, grantor.node_id());
             let here = Here { epoch: installed.view.epoch(), failed_commits };
-            let peers_up = coordinator.parts.peers.all().iter().filter(|peer| peer.is_up()).count();
             let mut asked_of = Vec::new();
             if leases.is_outdated(id, here, peers_up, now) {
                 asked_of = coordinator.slots_asked_of(&installed, &grantor);
@@ -105,9 +105,11 @@ impl Coordinator {
         asked.flat_map(|&partition| slots(partition, count)).filter_map(|slot| u16::try_from(slot).ok()).collect()
     }
 
-    /// Whether no node that can be reached is of an earlier release: as a coordinator, it may count a hint instead of the reader's copy.
-    fn all_heed_leases(&self) -> bool {
-        self.parts.peers.all().iter().all(|peer| !peer.is_up() || peer.hello().grants_read_leases)
+    /// How many peers can be reached. `None`: one is of an earlier release, which as a coordinator may count a hint instead of the
+    /// reader's copy.
+    fn peers_up_if_all_heed_leases(&self) -> Option<usize> {
+        let mut up = self.parts.peers.all().into_iter().filter(|peer| peer.is_up());
+        up.try_fold(0, |count, peer| peer.hello().grants_read_leases.then_some(count + 1))
     }
 
     /// Grants a reader a lease, if it can be revoked, and tells which of its slots are different here.
@@ -124,7 +126,7 @@ impl Coordinator {
         let replica = &self.parts.replica;
         // One that cannot be reached would hold writes up.
         self.parts.peers.by_node_id(*reader).filter(|peer| peer.is_up())?;
-        self.all_heed_leases().then_some(())?;
+        self.peers_up_if_all_heed_leases()?;
         let slot = |slot: &u32| u16::try_from(*slot).ok().filter(|slot| *slot < SLOTS);
         let slots = slots.iter().map(slot).collect::<Option<Vec<u16>>>()?;
         let is_same = |(slot, sum): &(u16, u64)| replica.is_same(*slot, *sum);
