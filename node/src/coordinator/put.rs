@@ -94,23 +94,35 @@ impl Coordinator {
         options: Consistency,
         timestamps: &Timestamps,
     ) -> Result<Written, AttemptError> {
-        let here = || self.coordinate_here(installed, key, write, options, timestamps.left(), false);
-        let mut written = here().await?;
-        if let Some(WrittenHere { written: Written { existed, .. }, is_too_early: true }) = written {
-            // Once is enough: this node's clock has now passed all that was answered before the write began.
-            written = Box::pin(here()).await.map_err(AttemptError::after_unknown)?;
-            written.iter_mut().for_each(|again| again.written.existed = existed);
-        }
-        match written {
-            Some(WrittenHere { written, .. }) => Ok(written),
+        match self.coordinate_here(installed, key, write, options, timestamps.left(), false).await? {
+            Some(written) => Ok(written),
             // Boxed, so that a write of a key without transactions is no larger for it.
             None => Box::pin(self.overwrite_in_transaction(installed, key, write, options, timestamps)).await,
         }
     }
 
-    /// Stores a write here and sends it to the other holders. `None`: nothing was stored, since a transaction has written the key; that is not
+    /// Stores a write here and sends it to the other holders. `None`: it is not done, since a transaction has written the key; that is not
     /// checked `despite_transactions`.
     async fn coordinate_here(
+        &self,
+        installed: &Arc<Installed>,
+        key: &Bytes,
+        write: &Write,
+        options: Consistency,
+        span: Span,
+        despite_transactions: bool,
+    ) -> Result<Option<Written>, AttemptError> {
+        let once = || self.coordinate_once(installed, key, write, options, span, despite_transactions);
+        let Some(WrittenHere { written, is_too_early }) = once().await? else { return Ok(None) };
+        if !is_too_early {
+            return Ok(Some(written));
+        }
+        // Twice is enough: this node's clock has now passed all that was answered before the write began.
+        let again = Box::pin(once()).await.map_err(AttemptError::after_unknown)?;
+        Ok(again.map(|again| Written { existed: written.existed, ..again.written }))
+    }
+
+    async fn coordinate_once(
         &self,
         installed: &Arc<Installed>,
         key: &Bytes,
@@ -214,8 +226,7 @@ impl Coordinator {
                 if is_sloppy =>
             {
                 let written = self.coordinate_here(installed, key, write, options, timestamps.left(), true).await;
-                let written = written.map_err(|error| error.after_unknown())?;
-                written.map(|here| here.written).ok_or(AttemptError::Retry)
+                written.map_err(AttemptError::after_unknown)?.ok_or(AttemptError::Retry)
             }
             // The same once more does no harm.
             Err(RequestError::Uncertain(missing)) => {

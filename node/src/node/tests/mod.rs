@@ -136,6 +136,14 @@ impl Holder {
         self.parts.ring.install(SignedRing::unsigned(to_json(&ring)), || {}).await.unwrap();
     }
 
+    /// From now on writes go on without a majority.
+    async fn allow_fallbacks(&self) {
+        let mut ring = self.view.ring().clone();
+        ring.epoch += 1;
+        ring.quorums.sloppy = true;
+        self.parts.ring.install(SignedRing::unsigned(to_json(&ring)), || {}).await.unwrap();
+    }
+
     /// From now on the lists of all partitions are being replaced, by ones of the same members.
     async fn begin_to_move(&self) {
         let mut ring = self.view.ring().clone();

@@ -111,6 +111,28 @@ async fn a_node_that_has_missed_a_value_from_ahead_writes_once_more() {
 }
 
 #[tokio::test]
+async fn a_write_that_gives_up_its_transaction_is_written_once_more_too() {
+    let ahead = Hlc::from_wall(NOW_MS + 10_000);
+    let holder = with_peers_that(Arc::new(move |request: Request, _| {
+        let answer = match request.operation {
+            Some(Operation::Store(_)) => {
+                reply::Result::Stored(Stored { dated_ahead: ahead.0, ..Stored::default() })
+            }
+            _ => reply::Result::Failure(Failure::default()),
+        };
+        Box::pin(async { answer })
+    }))
+    .await;
+    let key = holder.led_key();
+    holder.accept(&[key], &["undecided"]).await;
+    holder.allow_fallbacks().await;
+    let payload = Payload::Bytes(Bytes::from_static(b"later"));
+    let write = Write { payload, expires_at_ms: None, causality: Causality::Overwrite };
+    let written = holder.coordinator.put(key.into(), write, Consistency::default()).await;
+    assert!(written.unwrap().timestamp > ahead);
+}
+
+#[tokio::test]
 async fn a_holder_tells_only_of_values_that_were_ahead() {
     let (holder, _) = with_peers().await;
     let store = async |key, node, ms| {
