@@ -328,7 +328,7 @@ impl Collector {
                         dead.extend(noted(installed, token, &key, &object));
                     }
                     pages.add(&key, encoded.len());
-                    kept.count(&key, encoded.len());
+                    kept.count(&key, &object, encoded.len());
                     let (fields, transfer) =
                         (object.fields_expire_from_ms(), transfer_is_due_from_ms(&key, &object));
                     if let Some(backup) = kept_for_backup(&key) {
@@ -342,22 +342,20 @@ impl Collector {
                     }
                 }
             }
-            match page.items.last() {
-                Some((last, _)) if page.more => range.after = Some(last.clone()),
-                _ => {
-                    scan.end();
-                    if moves {
-                        others.retain(|sweep| matches!(sweep, Sweep::Transfer(_)));
-                        dead.clear();
-                    } else {
-                        self.add_sweeps(slot_number, pages.unnamed(&self.replica, &installed.view)?);
-                    }
-                    self.add_sweeps(slot_number, others.into_iter().chain(kept.sweeps(|| self.spare_disk())));
-                    return Ok((dead, items));
-                }
-            }
+            let Some((last, _)) = page.items.last().filter(|_| page.more) else { break };
+            range.after = Some(last.clone());
             tokio::task::yield_now().await;
         }
+        scan.end();
+        kept.count_pages(&pages);
+        if moves {
+            others.retain(|sweep| matches!(sweep, Sweep::Transfer(_)));
+            dead.clear();
+        } else {
+            self.add_sweeps(slot_number, pages.unnamed(&self.replica, &installed.view)?);
+        }
+        self.add_sweeps(slot_number, others.into_iter().chain(kept.sweeps(|| self.spare_disk())));
+        Ok((dead, items))
     }
 }
 

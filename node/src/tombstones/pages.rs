@@ -68,6 +68,8 @@ pub(super) struct Kept {
     needless: Vec<Bytes>,
     are_needed: bool,
     bytes: usize,
+    /// Large collections that were moved. Their pages count, too.
+    collections: Vec<u64>,
 }
 
 impl Kept {
@@ -81,8 +83,17 @@ impl Kept {
     }
 
     /// Counts any other object, if it is what was moved.
-    pub(super) fn count(&mut self, key: &[u8], bytes: usize) {
-        self.bytes += if Taken::is_content(key) { bytes } else { 0 };
+    pub(super) fn count(&mut self, key: &[u8], object: &Object, bytes: usize) {
+        if Taken::is_content(key) {
+            self.bytes += bytes;
+            self.collections.extend(named_by(object).take(COLLECTIONS_MAX - self.collections.len()));
+        }
+    }
+
+    /// Counts the pages of what was moved, once all of the slot are known.
+    pub(super) fn count_pages(&mut self, pages: &Pages) {
+        let found = self.collections.iter().filter_map(|tree| pages.by_collection.get(tree));
+        self.bytes += found.flatten().map(|(_, bytes)| bytes).sum::<usize>();
     }
 
     /// What is to be done about them. `spare`: the disk, without its reserve. Once that is full, what is kept could not even be deleted.

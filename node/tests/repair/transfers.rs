@@ -1,9 +1,10 @@
-//! What a node that has ended was about to move to another hash slot.
+//! Moves between hash slots: what a node that has ended has left of one, and what is kept of them for a backup.
 
 use super::cluster::{Cluster, until};
 use crate::front::memory::{Memory, patient, serve};
 use annulus_node::config::Limits;
-use dynamo::ring::{Quorums, Ring, RingView};
+use annulus_redis::Backups;
+use dynamo::ring::{LEVEL_NEWEST, Quorums, Ring, RingView};
 use dynamo::token::slot;
 use redis::AsyncCommands;
 use std::sync::atomic::Ordering;
@@ -42,5 +43,30 @@ async fn what_was_taken_arrives_though_its_node_has_ended() {
     })
     .await;
     assert!(!client.exists::<_, bool>("from").await.unwrap());
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pages_count_among_what_is_kept_for_a_backup() {
+    let before = Memory::new(Limits::default());
+    Backups::begin(&before).await.unwrap();
+    let under_way = before.keys().remove(0);
+    let mut cluster = Cluster::new(1, 16);
+    cluster.view = RingView::new(Ring { level: LEVEL_NEWEST, ..cluster.view.ring().clone() }).unwrap();
+    cluster.plant(0, [(under_way.clone(), before.object(&under_way).encode())]);
+    let collect_pause = Duration::from_millis(200);
+    cluster.start(0, Limits { disk_reserve_bytes: 0, collect_pause, ..Limits::default() }).await;
+    let mut client =
+        patient(&redis::Client::open(format!("redis://{}", cluster.client_address(0))).unwrap()).await;
+    until("it serves", Duration::from_secs(60), async || client.exists::<_, bool>("from").await.is_ok()).await;
+    let noted = cluster.stored(0, &under_way);
+    // Nearly 4 MiB each time.
+    for _ in 0..17 {
+        assert_eq!(cluster.stored(0, &under_way), noted, "there is room so far");
+        client.rpush::<_, _, ()>("from", vec!["x".repeat(1 << 16); 63]).await.unwrap();
+        client.rename::<_, _, ()>("from", "to").await.unwrap();
+    }
+    until("the backup is given up", Duration::from_secs(60), async || cluster.stored(0, &under_way) != noted)
+        .await;
     cluster.stop().await;
 }
