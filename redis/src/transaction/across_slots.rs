@@ -2,7 +2,7 @@
 //!
 //! It runs over what the keys are now, at the node that was asked, and what it wrote is then stored slot by slot, each in
 //! one step and only if the keys of that slot are still what they were. If they are not, it runs again over what the keys of that
-//! slot are by then. A slot that is done is written once more if that run leaves something else there, as long as nobody has changed
+//! slot are by then. A slot that is done is written once more if that run leaves something else there, as long as nobody has written
 //! it since; else the program ends there. So no change of a key is lost, but others may see one slot changed and another not yet,
 //! and a failure may leave it so. What single commands move to another slot goes [another way](super::transfer).
 //!
@@ -14,8 +14,9 @@
 
 mod transfers;
 
-use super::messages::{Answer, Placed, Program, Source, Transfer, Watched};
+use super::messages::{Answer, Dated, Placed, Program, Transfer, Watched};
 use super::program::{Runner, content_hash, state_hash};
+use crate::collections::named_by;
 use crate::commands::store::{ATTEMPTS_MAX, read_strictly};
 use crate::config::CrossSlotTransactions;
 use crate::database::Database;
@@ -141,7 +142,7 @@ impl AcrossSlots {
         // Of its turn, and the same for each run from then on, so that one which finds the same writes the same.
         let mut now_ms = self.store.now_ms();
         let (actor, level) = (placeholder_actor(), self.store.level());
-        let mut done = Done { now_ms, consistency, slots: BTreeMap::new() };
+        let mut done = Done { now_ms, consistency, slots: BTreeMap::new(), dates: HashMap::new() };
         while attempts < ATTEMPTS_MAX {
             // No program has it any more, so nothing is copied.
             let objects = Arc::make_mut(&mut shared);
@@ -324,6 +325,9 @@ impl AcrossSlots {
         if written.iter().all(is_same) {
             return Ok(None);
         }
+        if brings_back_pages(before, earlier, &written) {
+            return Err(STORED_IN_PART);
+        }
         let here = before.keys().filter(|key| slot(key) == number);
         let keys: BTreeSet<Bytes> = here.chain(written.keys()).cloned().collect();
         let mut watched = Vec::new();
@@ -331,10 +335,15 @@ impl AcrossSlots {
         for (key, object) in found.map_err(|error| done.failed(error))? {
             let left =
                 earlier.get(&key).or_else(|| before.get(&key)).map_or_else(|| hash(&Object::default()), hash);
-            if hash(&object) != left {
+            // Another client may have written the very same, which must not be undone either.
+            let date = done.dates.get(&key).filter(|_| written.get(&key).is_some_and(|new| hash(new) != left));
+            if hash(&object) != left || date.is_some_and(|&date| object.max_timestamp() != Some(date)) {
                 return Err(STORED_IN_PART);
             }
-            watched.push(self.watched(key, &object, done.now_ms));
+            watched.push(match date {
+                Some(_) => Watched { key, state: state_hash(&object, done.now_ms), by_content: false },
+                None => self.watched(key, &object, done.now_ms),
+            });
         }
         Ok(Some((watched, written)))
     }
@@ -353,26 +362,35 @@ impl AcrossSlots {
         watched: Vec<Watched>,
         read: &ByKey,
         written: &ByKey,
-        done: &Done,
+        done: &mut Done,
     ) -> Result<bool, CommandError> {
         let keys = watched.iter().map(|watched| &watched.key).chain(written.keys()).cloned().collect();
         let placed = written.iter().map(|(key, object)| Placed::new(key, object)).collect();
         let program = Program { watched, placed, sources: oldest(read, done.now_ms), ..Program::default() };
         let answer = self.store.transact(keys, program.encode_to_vec().into(), done.consistency).await;
-        let answer = answer.map_err(|error| done.failed(error))?;
-        Ok(!Answer::read(answer)?.changed)
+        let Answer { changed, placed, .. } = Answer::read(answer.map_err(|error| done.failed(error))?)?;
+        done.dates.extend(placed.into_iter().map(|Dated { key, written }| (key, Hlc(written))));
+        Ok(!changed)
     }
 }
 
+/// Whether a run names a large collection again that an earlier one has deleted or replaced. Its pages may be gone by now.
+fn brings_back_pages(before: &ByKey, earlier: &ByKey, written: &ByKey) -> bool {
+    let left: BTreeSet<u64> = earlier.values().flat_map(named_by).collect();
+    let replaced = earlier.keys().filter_map(|key| before.get(key)).flat_map(named_by);
+    let dropped: BTreeSet<u64> = replaced.filter(|tree| !left.contains(tree)).collect();
+    written.values().flat_map(named_by).any(|tree| dropped.contains(&tree))
+}
+
 /// Of each database, the key that was written first. A flush that takes any of the keys takes that one.
-fn oldest(objects: &ByKey, now_ms: u64) -> Vec<Source> {
+fn oldest(objects: &ByKey, now_ms: u64) -> Vec<Dated> {
     let there = objects.iter().filter(|(_, object)| object.visible(now_ms).is_some());
     let mut by_database = BTreeMap::new();
     for (written, key) in there.filter_map(|(key, object)| Some((object.max_timestamp()?, key))) {
         let oldest = by_database.entry(Database::of(key).number()).or_insert((written, key));
         *oldest = (written, key).min(*oldest);
     }
-    by_database.into_values().map(|(Hlc(written), key)| Source { key: key.clone(), written }).collect()
+    by_database.into_values().map(|(Hlc(written), key)| Dated { key: key.clone(), written }).collect()
 }
 
 /// The slots that a program has to itself, as far as others take turns, too. Given up when dropped.
@@ -402,6 +420,8 @@ struct Done {
     consistency: Consistency,
     /// By slot. For its next run, their keys hold what they held before the first.
     slots: BTreeMap<u16, ByKey>,
+    /// The timestamps that these keys were given.
+    dates: HashMap<Bytes, Hlc>,
 }
 
 impl Done {

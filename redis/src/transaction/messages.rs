@@ -5,6 +5,7 @@ use crate::broker::events::KeyEvent;
 use crate::protocol::error::CommandError;
 use crate::store::{KeyValue, RequestError};
 use bytes::Bytes;
+use dynamo::hlc::Hlc;
 use dynamo::object::{CodecError, Object};
 use prost::Message;
 
@@ -50,12 +51,12 @@ pub(crate) struct Program {
     pub(crate) tells_events: bool,
     /// What the placed objects were made of. Nothing is carried out if any of that has been flushed.
     #[prost(message, repeated, tag = "13")]
-    pub(crate) sources: Vec<Source>,
+    pub(crate) sources: Vec<Dated>,
 }
 
-/// A key that was read at another node.
+/// A key, and when it was written.
 #[derive(Clone, PartialEq, Message)]
-pub(crate) struct Source {
+pub(crate) struct Dated {
     /// As it is stored.
     #[prost(bytes = "bytes", tag = "1")]
     pub(crate) key: Bytes,
@@ -83,6 +84,9 @@ pub(crate) struct Transfer {
     /// When it began, in milliseconds since 1970.
     #[prost(fixed64, tag = "6")]
     pub(crate) begun_ms: u64,
+    /// The timestamp of what the new key held then; zero: nothing.
+    #[prost(fixed64, tag = "7")]
+    pub(crate) target_written: u64,
 }
 
 /// A step of a transfer.
@@ -167,6 +171,9 @@ pub(crate) struct Answer {
     /// What it has done to keys, to be told now that it has taken place.
     #[prost(message, repeated, tag = "7")]
     pub(crate) events: Vec<KeyEvent>,
+    /// What it has written, if it has placed objects while keys were watched. Nodes of earlier versions tell nothing.
+    #[prost(message, repeated, tag = "8")]
+    pub(crate) placed: Vec<Dated>,
 }
 
 /// A message of a script.
@@ -178,6 +185,13 @@ pub(crate) struct Published {
     pub(crate) payload: Bytes,
     #[prost(bool, tag = "3")]
     pub(crate) sharded: bool,
+}
+
+impl Dated {
+    /// `None`: the key holds nothing, not even a deletion.
+    pub(crate) fn of(key: &Bytes, object: &Object) -> Option<Self> {
+        object.max_timestamp().map(|Hlc(written)| Self { key: key.clone(), written })
+    }
 }
 
 impl Placed {

@@ -4,7 +4,7 @@
 //! taken place.
 
 use super::command::{block_on, carry_out, found};
-use super::messages::{Answer, Command, Placed, Program, Source, Transfer, Watched};
+use super::messages::{Answer, Command, Dated, Placed, Program, Watched};
 use super::script;
 use super::snapshot_store::{ProgramEffects, SnapshotStore};
 use super::{sweep, transfer};
@@ -87,7 +87,7 @@ impl Programs for Runner {
             let hash = if before.by_content { content_hash } else { state_hash };
             hash(now, snapshot.by.now_ms) == before.state
         };
-        let is_flushed = |source: &Source| snapshot.objects.is_flushed(&source.key, Hlc(source.written));
+        let is_flushed = |source: &Dated| snapshot.objects.is_flushed(&source.key, Hlc(source.written));
         if !program.watched.iter().zip(&watched).all(is_same) || program.sources.iter().any(is_flushed) {
             return nothing(&Answer { changed: true, ..Answer::default() });
         }
@@ -98,7 +98,7 @@ impl Programs for Runner {
         }
         if let Some(transfer) = &program.transfer {
             let done = transfer::run(&store, transfer).unwrap_or_else(Reply::from);
-            return ended(store.leave(), vec![done.encoded(protocol)], Some(transfer));
+            return ended(store.leave(), vec![done.encoded(protocol)], &program);
         }
         let user = user_of(&program.user);
         let bytes_max = self.limits.connection_reply_bytes_max;
@@ -123,12 +123,12 @@ impl Programs for Runner {
             }
             replies.push(reply.encoded(protocol));
         }
-        ended(store.leave(), replies, None)
+        ended(store.leave(), replies, &program)
     }
 }
 
 /// What came of a program, or of a step of a transfer.
-fn ended(effects: ProgramEffects, replies: Vec<Bytes>, transfer: Option<&Transfer>) -> Ran {
+fn ended(effects: ProgramEffects, replies: Vec<Bytes>, program: &Program) -> Ran {
     match effects {
         ProgramEffects { elsewhere, unlisted, .. } if !(elsewhere.is_empty() && unlisted.is_empty()) => {
             nothing(&Answer { elsewhere, unlisted, ..Answer::default() })
@@ -137,8 +137,11 @@ fn ended(effects: ProgramEffects, replies: Vec<Bytes>, transfer: Option<&Transfe
         ProgramEffects { refused: Some(why), .. } => failed(why),
         ProgramEffects { mut writes, published, events, .. } => {
             // What a step is given of another slot is deleted there by the next one.
-            writes.retain(|(key, _)| transfer.is_none_or(|transfer| transfer.writes_to(key)));
-            let answer = Answer { replies, published, events, ..Answer::default() };
+            writes.retain(|(key, _)| program.transfer.as_ref().is_none_or(|transfer| transfer.writes_to(key)));
+            let mut answer = Answer { replies, published, events, ..Answer::default() };
+            if !program.placed.is_empty() && !program.watched.is_empty() {
+                answer.placed = writes.iter().filter_map(|(key, object)| Dated::of(key, object)).collect();
+            }
             Ran::Done { reply: answer.encode_to_vec().into(), writes }
         }
     }

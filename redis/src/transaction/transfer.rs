@@ -268,9 +268,9 @@ pub(super) fn run(store: &SnapshotStore, transfer: &Transfer) -> Result<Reply, C
                 let ended = || Reply::from(uncertain("another node has ended the move"));
                 return Ok(found.string()?.map_or_else(ended, Reply::Encoded));
             }
-            let written = block_on(target.0.read(target.1))?.object().max_timestamp().map_or(0, |at| at.millis());
+            let written = block_on(target.0.read(target.1))?.object().max_timestamp().unwrap_or_default();
             let is_late = store.now_ms() > transfer.begun_ms + LATE_MS;
-            let is_overtaken = moved.takes_a_name() && is_late && written > transfer.begun_ms;
+            let is_overtaken = moved.takes_a_name() && is_late && written.0 > transfer.target_written;
             let put = || {
                 let put = store.all_or_nothing(|| block_on(moved.carry((&hidden, &content), target)))?;
                 note_events(store, transfer).map(|()| put)

@@ -26,6 +26,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
@@ -48,6 +49,8 @@ pub struct Shared {
     pub failure: Mutex<Option<RequestError>>,
     /// Hash slots in which nothing can be written, though they can be read.
     pub read_only: Mutex<BTreeSet<u16>>,
+    /// The next transaction in this hash slot takes this away, and waits until it is told to go on.
+    pub held_up: Mutex<Option<(u16, oneshot::Receiver<()>)>>,
     /// How long reads and writes take.
     pub delay_ms: AtomicU64,
     /// Whether only writes take so long, and GETs are answered at once.
@@ -107,6 +110,7 @@ impl Memory {
             ahead_ms: AtomicU64::new(0),
             failure: Mutex::default(),
             read_only: Mutex::default(),
+            held_up: Mutex::default(),
             delay_ms: AtomicU64::new(0),
             reads_at_once: AtomicBool::new(false),
             under_way: AtomicU64::new(0),
@@ -247,6 +251,10 @@ impl KeyValue for Memory {
 
     async fn transact(&self, keys: Vec<Bytes>, program: Bytes, _: Consistency) -> Result<Bytes, RequestError> {
         self.transactions.fetch_add(1, SeqCst);
+        let held_up = self.held_up.lock().unwrap().take_if(|(at, _)| keys.iter().any(|key| slot(key) == *at));
+        if let Some((_, going_on)) = held_up {
+            going_on.await.unwrap();
+        }
         if keys.iter().any(|key| self.read_only.lock().unwrap().contains(&slot(key))) {
             return Err(RequestError::Unavailable { got: 1, need: 2, missing: String::from("demo-2") });
         }
@@ -266,17 +274,20 @@ impl KeyValue for Memory {
                 let actor = Actor { incarnation: 2, birth: 1 };
                 let by = By { actor, timestamp, now_ms, level: self.level() };
                 match self.programs.run(&program, &Snapshot { objects, slot, by }) {
+                    Ran::NeedsKeys(more) if more.iter().any(|key| wanted.contains(key)) => {
+                        return Err(RequestError::Storage(String::from("parts of a collection are missing")));
+                    }
                     Ran::NeedsKeys(more) => wanted.extend(more),
                     Ran::Done { reply, writes } => {
                         let newest = writes.iter().filter_map(|(_, object)| object.max_timestamp()).max();
                         self.clock.fetch_max(newest.unwrap_or_default().0, SeqCst);
                         all.extend(writes.into_iter().map(|(key, object)| (self.storage_key(&key), object)));
-                        return reply;
+                        return Ok(reply);
                     }
                 }
             }
         })
-        .await
+        .await?
     }
 
     async fn publish(&self, message: Message) -> u64 {

@@ -1,10 +1,11 @@
 //! What commands and scripts move from one hash slot to another: it is in one of both, whatever others do and whoever is away.
 
 use crate::memory::{Memory, Served, patient, serve};
+use annulus_redis::collections::PageKey;
 use annulus_redis::config::Limits;
 use annulus_redis::rdb::{self, Items, Taken};
-use annulus_redis::store::KeyValue;
-use annulus_redis::{AcrossSlots, Backups, kept_for_backup, transfer_is_due_from_ms};
+use annulus_redis::store::{Consistency, KeyValue};
+use annulus_redis::{AcrossSlots, Backups, kept_for_backup, sweep_program, transfer_is_due_from_ms};
 use bytes::Bytes;
 use dynamo::ring::{LEVEL_FIRST, LEVEL_NEWEST};
 use dynamo::token::slot;
@@ -14,6 +15,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
+use tokio::sync::oneshot;
 
 async fn served(level: u32) -> (Served, MultiplexedConnection) {
     let served = serve(Memory::of_level(Limits::default(), level)).await;
@@ -109,6 +111,83 @@ async fn a_script_that_is_stored_in_part_says_so() {
         assert_eq!(both.exec_async(&mut connection).await.unwrap_err().code(), Some(code));
     }
     assert_eq!(seen(&mut connection, &["GET a", "GET b"]).await, ["1", ""]);
+}
+
+/// Runs a script that does something to `a` if `b` holds 1. Once that is stored, and before `b` is, something else happens and `b` is
+/// changed: so the script runs again, and does nothing.
+async fn taken_back(
+    (served, connection): &mut (Served, MultiplexedConnection),
+    call: &str,
+    meanwhile: impl AsyncFnOnce(&Memory, &mut MultiplexedConnection),
+) -> RedisResult<()> {
+    run(connection, "SET b 1").await.unwrap();
+    let mut script = cmd("EVAL");
+    script.arg(format!("if redis.call('GET', 'b') == '1' then redis.call({call}) redis.call('SET', 'b', 0) end"));
+    script.arg(2).arg("a").arg("b");
+    let (go_on, going_on) = oneshot::channel();
+    *served.store.held_up.lock().unwrap() = Some((slot(b"b"), going_on));
+    let mut own = patient(&redis::Client::open(format!("redis://{}", served.address)).unwrap()).await;
+    let others = async {
+        while served.store.held_up.lock().unwrap().is_some() {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        meanwhile(&served.store, connection).await;
+        run(connection, "SET b 2").await.unwrap();
+        go_on.send(()).unwrap();
+    };
+    tokio::join!(script.exec_async(&mut own), others).0
+}
+
+#[tokio::test]
+async fn a_script_takes_back_only_what_nobody_has_written_since() {
+    for level in [LEVEL_FIRST, LEVEL_NEWEST] {
+        for (call, meanwhile, after) in [
+            ("'SET', 'a', 'new'", &[][..], "old"),
+            ("'DEL', 'a'", &[], "old"),
+            ("'SET', 'a', 'new'", &["SET a other"], "other"),
+            ("'SET', 'a', 'new'", &["SET a new"], "new"),
+            ("'DEL', 'a'", &["SET a other", "DEL a"], ""),
+        ] {
+            let mut both = served(level).await;
+            run(&mut both.1, "SET a old").await.unwrap();
+            let ended = taken_back(&mut both, call, async |_, other| drop(seen(other, meanwhile).await)).await;
+            assert_eq!(seen(&mut both.1, &["GET a"]).await, [after], "{call}, then {meanwhile:?}");
+            assert_eq!(ended.is_ok(), meanwhile.is_empty(), "{call}, then {meanwhile:?}: {ended:?}");
+        }
+    }
+}
+
+/// Pages that no key names are deleted at any time.
+#[tokio::test]
+async fn a_script_does_not_bring_back_a_collection_without_its_pages() {
+    let mut both = served(LEVEL_NEWEST).await;
+    both.1.rpush::<_, _, ()>("a", (0..5000).collect::<Vec<u32>>()).await.unwrap();
+    let sweep = async |store: &Memory, _: &mut MultiplexedConnection| {
+        let pages: Vec<Bytes> = store.keys().into_iter().filter(|key| PageKey::of_stored(key).is_some()).collect();
+        assert!(!pages.is_empty());
+        store.transact(pages.clone(), sweep_program(pages), Consistency::default()).await.unwrap();
+    };
+    let ended = taken_back(&mut both, "'DEL', 'a'", sweep).await;
+    assert_eq!(seen(&mut both.1, &["LRANGE a 2500 2500"]).await, [""]);
+    assert!(ended.unwrap_err().to_string().contains("some hash slots is stored"));
+}
+
+/// The clock of the node that was asked is set back while the name is on its way, as if another node with a slower one went on.
+#[tokio::test]
+async fn a_name_that_another_node_gives_undoes_no_write_whatever_its_clock_says() {
+    for (meanwhile, after) in [(&["SET b later"][..], ["moved", "later"]), (&[], ["", "moved"])] {
+        let (served, mut connection) = served(LEVEL_NEWEST).await;
+        seen(&mut connection, &["SET a moved", "SET b earlier"]).await;
+        served.store.ahead_ms.store(50_000, SeqCst);
+        served.store.read_only.lock().unwrap().insert(slot(b"b"));
+        run(&mut connection, "RENAME a b").await.unwrap_err();
+        served.store.read_only.lock().unwrap().clear();
+        served.store.ahead_ms.store(0, SeqCst);
+        seen(&mut connection, meanwhile).await;
+        let across_slots = AcrossSlots::new(Arc::new(served.store.clone()));
+        across_slots.end_transfer(&notes(&served.store)[0]).await.unwrap();
+        assert_eq!(seen(&mut connection, &["GET a", "GET b"]).await, after);
+    }
 }
 
 fn notes(store: &Memory) -> Vec<Bytes> {

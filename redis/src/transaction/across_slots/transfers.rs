@@ -33,11 +33,13 @@ impl AcrossSlots {
         consistency: Consistency,
         objects: ByKey,
     ) -> Result<Answer, CommandError> {
+        let target = objects.get(&transfer.moved()?.target());
+        let Hlc(target_written) = target.and_then(Object::max_timestamp).unwrap_or_default();
         // It is never closed, so there always is a turn.
         let turn = self.transfers.clone().acquire_owned().await.ok();
         let (reply_tx, reply) = oneshot::channel();
         let this = self.clone();
-        let transfer = Transfer { begun_ms: self.store.now_ms(), ..transfer };
+        let transfer = Transfer { begun_ms: self.store.now_ms(), target_written, ..transfer };
         // A task of its own, which a client that gives up does not stop half way.
         tokio::spawn(async move {
             let moved = this.take_and_put(&transfer, protocol, consistency, objects).await;
@@ -89,7 +91,9 @@ impl AcrossSlots {
             let found = read_strictly(&*self.store, note).await?;
             let Some(note) = found.visible(0).map(|note| note.string()) else { return Ok(()) };
             let transfer = Transfer::decode(note).map_err(|_| UNREADABLE)?;
-            match self.put(&transfer, ByKey::new(), Consistency::default()).await?.0 {
+            // It is late, whatever the clock of its node said.
+            let late = Transfer { begun_ms: 0, ..transfer.clone() };
+            match self.put(&late, ByKey::new(), Consistency::default()).await?.0 {
                 None => clean_up(&*self.store, &transfer).await,
                 Some(_) => self.give_back(&transfer).await,
             }
