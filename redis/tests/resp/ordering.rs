@@ -39,11 +39,11 @@ async fn commands_on_one_key_take_effect_in_their_order() {
 async fn reads_at_once_keep_their_order() {
     let (served, mut connection) = connect(Limits::default()).await;
     exchange(&mut connection, b"SET b 1\r\nSADD set x\r\n", "+OK\r\n:1\r\n").await;
-    served.store.delay_ms.store(100, SeqCst);
+    // Longer than an exchange waits.
+    served.store.delay_ms.store(60_000, SeqCst);
     served.store.reads_at_once.store(true, SeqCst);
-    let before = Instant::now();
     exchange(&mut connection, b"GET b\r\nGET none\r\n", "$1\r\n1\r\n$-1\r\n").await;
-    assert!(before.elapsed() < Duration::from_millis(100));
+    served.store.delay_ms.store(100, SeqCst);
     let request = b"SET a 1\r\nGET b\r\nGET a\r\nSET a 2\r\nGET a\r\nSET b 2\r\nGET set\r\nMULTI\r\nGET b\r\nEXEC\r\nGET b\r\n";
     let wrong = "-WRONGTYPE Operation against a key holding the wrong kind of value\r\n";
     let transaction = "+OK\r\n+QUEUED\r\n*1\r\n$1\r\n2\r\n$1\r\n2\r\n";
@@ -202,7 +202,8 @@ async fn at_the_end_connections_close_behind_a_reply() {
     let (served, mut client) = connect(Limits::default()).await;
     exchange(&mut client, b"PING\r\n", "+PONG\r\n").await;
     served.shutdown.cancel();
-    tokio::time::sleep(Duration::from_millis(20)).await;
+    // The server runs on this thread, and begins to end meanwhile. A sleep could outlast its wait for the next request.
+    tokio::task::yield_now().await;
     exchange(&mut client, b"PING\r\n", "+PONG\r\n").await;
     assert_eq!(client.read(&mut [0; 8]).await.unwrap(), 0);
     tokio::time::timeout(Duration::from_secs(5), served.server).await.unwrap().unwrap();

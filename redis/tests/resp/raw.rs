@@ -426,14 +426,14 @@ async fn a_request_that_drips_in_ends_the_connection() {
 
 #[tokio::test]
 async fn a_request_that_takes_long_but_comes_in_is_carried_out() {
-    let limits = Limits { stalled_client_timeout: Duration::from_millis(500), ..Limits::default() };
+    let limits = Limits { stalled_client_timeout: Duration::from_secs(2), ..Limits::default() };
     let (_served, mut connection) = connect(limits).await;
-    connection.write_all(b"*3\r\n$3\r\nSET\r\n$1\r\na\r\n$400000\r\n").await.unwrap();
-    for _ in 0..20 {
+    connection.write_all(b"*3\r\n$3\r\nSET\r\n$1\r\na\r\n$600000\r\n").await.unwrap();
+    for _ in 0..30 {
         connection.write_all(&[b'x'; 20_000]).await.unwrap();
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    exchange(&mut connection, b"\r\nSTRLEN a\r\n", "+OK\r\n:400000\r\n").await;
+    exchange(&mut connection, b"\r\nSTRLEN a\r\n", "+OK\r\n:600000\r\n").await;
 }
 
 #[tokio::test]

@@ -65,22 +65,31 @@ async fn no_message_comes_behind_the_end_of_its_subscription() {
         format!("*3\r\n${}\r\n{word}\r\n$1\r\n{channel}\r\n:{count}\r\n", word.len())
     };
     let (to_a, to_b) = (subscribed("subscribe", "a", 1), subscribed("subscribe", "b", 2));
-    for (end, ended) in [
+    let rounds = [
         ("UNSUBSCRIBE a\r\n", subscribed("unsubscribe", "a", 1)),
         ("UNSUBSCRIBE a\r\nSUBSCRIBE a\r\n", subscribed("unsubscribe", "a", 1) + &subscribed("subscribe", "a", 2)),
         ("RESET\r\nSUBSCRIBE a b\r\n", format!("+RESET\r\n{to_a}{to_b}")),
-    ] {
+    ];
+    let round = async |(end, ended): (&str, String)| {
         let (served, mut connection) = connect(Limits::default()).await;
         let mut other = TcpStream::connect(served.address).await.unwrap();
-        served.store.delay_ms.store(1000, SeqCst);
+        served.store.delay_ms.store(3000, SeqCst);
         connection.write_all(b"GET k\r\nSUBSCRIBE a b\r\n").await.unwrap();
-        tokio::time::sleep(Duration::from_millis(200)).await;
-        exchange(&mut other, b"PUBLISH a old\r\n", ":1\r\n").await;
+        let published = async {
+            let mut listeners = *b":0\r\n";
+            while listeners == *b":0\r\n" {
+                other.write_all(b"PUBLISH a old\r\n").await.unwrap();
+                other.read_exact(&mut listeners).await.unwrap();
+            }
+            listeners
+        };
+        assert_eq!(tokio::time::timeout(Duration::from_secs(10), published).await, Ok(*b":1\r\n"));
         connection.write_all(end.as_bytes()).await.unwrap();
         exchange(&mut connection, b"", &format!("$-1\r\n{to_a}{to_b}{ended}")).await;
         exchange(&mut other, b"PUBLISH b new\r\n", ":1\r\n").await;
         exchange(&mut connection, b"", "*3\r\n$7\r\nmessage\r\n$1\r\nb\r\n$3\r\nnew\r\n").await;
-    }
+    };
+    futures::future::join_all(rounds.map(&round)).await;
 }
 
 #[tokio::test]
