@@ -31,14 +31,14 @@ async fn a_value_that_is_being_taken_back_is_not_missed() {
     assert_eq!(holder.read(&keys[..1]).now_or_never().unwrap(), ["new"], "it is shown before it is durable");
     drop(commits);
     // The first key is taken back, while the second is looked for on the disk.
-    std::thread::sleep(Duration::from_millis(100));
+    holder.engine.wait_for_get();
     let mut by_peer = holder.read(&keys[..1]);
     let options = Consistency { read: Some(1), ..Consistency::default() };
     let mut by_client = Box::pin(holder.coordinator.get(Bytes::from_static(keys[0].as_bytes()), options));
     let early = ((&mut by_peer).now_or_never(), (&mut by_client).now_or_never());
     drop(gets);
     assert!(early.0.is_none() && early.1.is_none(), "{early:?}");
-    tokio::time::sleep(Duration::from_millis(100)).await;
+    holder.taken_back().await;
     assert!(is_stored(&holder.ask(ballot(keys[0], &decided)).await));
     assert_eq!(tokio::time::timeout(TIMEOUT, by_peer).await.unwrap(), ["new"]);
     let read = tokio::time::timeout(TIMEOUT, by_client).await.unwrap().unwrap();
@@ -56,7 +56,7 @@ async fn a_value_that_is_taken_back_during_a_read_is_not_missed() {
     assert!((&mut reading).now_or_never().is_none(), "the second key is undecided");
     let reading = tokio::spawn(reading);
     drop(commits);
-    tokio::time::sleep(Duration::from_millis(100)).await;
+    holder.taken_back().await;
     assert!(is_stored(&holder.ask(ballot("b", &other)).await));
     tokio::time::sleep(Duration::from_millis(100)).await;
     assert!(is_stored(&holder.ask(ballot("a", &decided)).await));

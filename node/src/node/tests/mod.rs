@@ -30,7 +30,8 @@ use dynamo::token::{HashKey, slot};
 use dynamo::transaction::{BallotNumber, BatchId, Item, Message, Proposal};
 use parking_lot::Mutex;
 use std::sync::Arc;
-use std::time::Duration;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
@@ -39,17 +40,32 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 const NOW_MS: u64 = 1_000_000;
 
 /// An engine that a test holds up.
+#[derive(Default)]
 struct HeldUp {
     memory: MemoryEngine,
     commits: Mutex<()>,
     /// Reads of this key.
     gets: Mutex<()>,
     key: Mutex<Bytes>,
+    /// Whether a read of the key has begun.
+    is_key_read: AtomicBool,
+}
+
+impl HeldUp {
+    /// Blocks until another thread has begun to read the key.
+    fn wait_for_get(&self) {
+        let began = Instant::now();
+        while !self.is_key_read.load(Ordering::Acquire) {
+            assert!(began.elapsed() < TIMEOUT, "the key is not read");
+            std::thread::sleep(Duration::from_millis(1));
+        }
+    }
 }
 
 impl Engine for HeldUp {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         if *self.key.lock() == key {
+            self.is_key_read.store(true, Ordering::Release);
             drop(self.gets.lock());
         }
         self.memory.get(space, key)
@@ -96,9 +112,7 @@ impl Holder {
             ..DesiredRing::default()
         };
         let ring = moves::create(Uuid::nil(), HashKey([9; 16]), &wish).unwrap();
-        let memory = MemoryEngine::new();
-        let engine = HeldUp { memory, commits: Mutex::default(), gets: Mutex::default(), key: Mutex::default() };
-        let (engine, limits) = (Arc::new(engine), Limits::default());
+        let (engine, limits) = (Arc::new(HeldUp::default()), Limits::default());
         let resources = Resources::open(engine.clone(), &limits, None).unwrap();
         let resources = Resources { wall: Arc::new(|| NOW_MS), ..resources };
         let identity =
@@ -154,6 +168,12 @@ impl Holder {
             placement.epoch = ring.epoch;
         }
         self.parts.ring.install(SignedRing::unsigned(to_json(&ring)), || {}).await.unwrap();
+    }
+
+    /// Returns once a commit has failed, and what it wrote is taken back.
+    async fn taken_back(&self) {
+        until("no commit fails", || self.parts.replica.failed_commits() > 0).await;
+        tokio::time::timeout(TIMEOUT, self.parts.replica.after_failures()).await.unwrap();
     }
 
     /// What a peer is answered, without waiting for it.
@@ -224,6 +244,15 @@ impl Holder {
             found.objects.into_iter().map(|found::Object { object, .. }| value(object)).collect()
         })
     }
+}
+
+async fn until(what: &str, is_so: impl Fn() -> bool) {
+    let becomes_so = async {
+        while !is_so() {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    };
+    assert!(tokio::time::timeout(TIMEOUT, becomes_so).await.is_ok(), "{what}");
 }
 
 fn ballot_number(counter: u64) -> BallotNumber {

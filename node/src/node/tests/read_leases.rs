@@ -1,7 +1,7 @@
 //! Reading alone by a lease of another holder, and writes that wait for the node that does. See `replica::read_leases`.
 
 use super::late::{Answering, answer, with_peers_of, with_peers_that};
-use super::{Holder, TIMEOUT, ballot, is_stored, object};
+use super::{Holder, TIMEOUT, ballot, is_stored, object, until};
 use crate::replica::READ_LEASE_TERM;
 use annulus_proto::v1::control_server::Control;
 use annulus_proto::v1::{
@@ -20,6 +20,8 @@ use tokio::time::Instant;
 
 /// The holder that reads alone, besides the one that is tested.
 const READER: u64 = 3;
+/// How long a reader relies on a lease. The grantor heeds it for longer.
+const RELIED_ON: Duration = Duration::from_millis(300);
 
 /// What the peers of a holder were asked for.
 type Asked = Arc<Mutex<Vec<Operation>>>;
@@ -96,13 +98,10 @@ async fn get_lease(holder: &Holder, key: &'static str, asked: &Asked) {
     assert!(tokio::time::timeout(TIMEOUT, leased).await.is_ok(), "there is no lease");
 }
 
-async fn until(what: &str, is_so: impl Fn() -> bool) {
-    let becomes_so = async {
-        while !is_so() {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
-    };
-    assert!(tokio::time::timeout(TIMEOUT, becomes_so).await.is_ok(), "{what}");
+/// Whether a lease that was asked for after this time may have run out, since a thread has stood still. Tests that commit cannot pause the
+/// clock: it would jump while they wait for the committer's thread.
+fn may_have_run_out(began: Instant) -> bool {
+    began.elapsed() >= RELIED_ON
 }
 
 /// Another holder that has the same of a key's slot asks for a lease of this one. Returns whether it may read the slot alone.
@@ -140,7 +139,7 @@ async fn keys_are_read_alone_while_the_lease_holds() {
     assert!(is_stored(&holder.ask(Operation::DropLease(slot(key.as_bytes()).into())).await));
     get_lease(&holder, key, &asked).await;
     assert!(reads_alone(&holder, other, &asked).await);
-    tokio::time::advance(Duration::from_millis(300)).await;
+    tokio::time::advance(RELIED_ON).await;
     assert!(!reads_alone(&holder, other, &asked).await, "it has run out");
     // As after a time of overload, in which no renewal was answered in time.
     get_lease(&holder, key, &asked).await;
@@ -187,16 +186,19 @@ async fn a_write_is_answered_once_the_reader_has_it_or_the_lease_is_revoked() {
 async fn coordinators_are_told_of_readers_or_answered_once_there_are_none() {
     let (holder, asked) = with_leases().await;
     let (key, slot) = (Bytes::from_static(b"key"), slot(b"key"));
-    let placement_epoch = holder.view.epoch();
+    let (placement_epoch, began) = (holder.view.epoch(), Instant::now());
     assert!(is_leased(&holder, "key").await);
     let store = |knows_readers, value| {
         let operation = Some(Operation::Store(object(&["value", value])));
         holder.send(Request { id: 1, key: key.clone(), placement_epoch, knows_readers, operation })
     };
-    assert_eq!(store(true, "new").await, reply::Result::Stored(Stored { readers: vec![READER], dated_ahead: 0 }));
+    let answer = store(true, "new").await;
+    let is_told = answer == reply::Result::Stored(Stored { readers: vec![READER], dated_ahead: 0 });
+    assert!(is_told || (is_stored(&answer) && may_have_run_out(began)), "{answer:?}");
     // An earlier release would count this copy at once.
     assert_eq!(store(false, "newer").await, reply::Result::Stored(Stored::default()));
-    assert!(asked.lock().contains(&Operation::DropLease(slot.into())), "{:?}", asked.lock());
+    let is_dropped = asked.lock().contains(&Operation::DropLease(slot.into()));
+    assert!(is_dropped || may_have_run_out(began), "{:?}", asked.lock());
     assert_eq!(store(true, "newest").await, reply::Result::Stored(Stored::default()));
 }
 
@@ -236,10 +238,11 @@ async fn a_batch_that_others_are_told_of_first_is_not_missed() {
     };
     write().await.unwrap().unwrap();
     until("others hear of the first", || told() == 2).await;
+    let began = Instant::now();
     get_lease(&holder, key, &asked).await;
     write().await.unwrap().unwrap();
     until("others hear of the second", || told() == 4).await;
-    assert!(reads_alone(&holder, key, &asked).await, "it has what it has written");
+    assert!(reads_alone(&holder, key, &asked).await || may_have_run_out(began), "it has what it has written");
 
     // The disk stands still, and the queue in front of it is full.
     let committer = holder.parts.replica.committer();
@@ -256,9 +259,18 @@ async fn a_batch_that_others_are_told_of_first_is_not_missed() {
 async fn a_batch_is_accepted_once_no_other_holder_reads_its_slot_alone() {
     let (holder, asked) = with_leases().await;
     let drops = || asked.lock().iter().filter(|asked| matches!(asked, Operation::DropLease(_))).count();
+    let began = Instant::now();
     assert!(is_leased(&holder, "key").await);
     let batch = holder.accept(&["key"], &["value", "new"]).await;
-    assert_eq!(drops(), 1);
+    if may_have_run_out(began) {
+        // A reader that has not answered in time is granted nothing for a while.
+        while grant_lease(&holder, "key", 1).await.id.is_none() {
+            assert!(began.elapsed() < TIMEOUT, "no lease is granted any more");
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    } else {
+        assert_eq!(drops(), 1);
+    }
     // Both lack it, and it may be decided.
     assert!(!is_leased(&holder, "another {key}").await);
     assert!(is_stored(&holder.ask(ballot("key", &Message::Decided(batch))).await));
@@ -268,13 +280,13 @@ async fn a_batch_is_accepted_once_no_other_holder_reads_its_slot_alone() {
 #[tokio::test]
 async fn an_epoch_is_told_once_no_lease_of_those_before_holds() {
     let (holder, _) = with_leases().await;
+    let began = Instant::now();
     holder.move_away().await;
     // From now on time passes only where something waits for it.
     tokio::time::pause();
-    let began = Instant::now();
     let status = holder.coordinator.status(tonic::Request::new(StatusRequest {})).await.unwrap().into_inner();
     assert!(
-        status.epoch > holder.view.epoch() && began.elapsed() > READ_LEASE_TERM / 2,
+        status.epoch > holder.view.epoch() && began.elapsed() >= READ_LEASE_TERM,
         "after {:?}",
         began.elapsed()
     );

@@ -10,7 +10,6 @@ use dynamo::hlc::{Hlc, Span};
 use dynamo::object::{Object, Payload};
 use dynamo::transaction::Message;
 use futures::FutureExt;
-use std::time::Duration;
 
 /// A holder whose peers agree to everything, a key whose hash slot it leads, and a batch that it has accepted. The batch gives the key a
 /// value of a clock that is so far ahead.
@@ -59,7 +58,7 @@ async fn it_does_not_miss_what_is_taken_back_meanwhile() {
     let mut writing = put(&holder, key);
     assert!((&mut writing).now_or_never().is_none());
     drop(commits);
-    tokio::time::sleep(Duration::from_millis(100)).await;
+    holder.taken_back().await;
     drop(full);
     tokio::time::timeout(TIMEOUT, writing).await.unwrap().unwrap();
     assert!(is_stored(&holder.ask(ballot(key, &decided)).await));
