@@ -232,10 +232,12 @@ async fn those_who_stay_in_a_shorter_list_get_what_those_who_go_have() {
 async fn a_node_that_starts_anew_serves_once_no_lease_of_it_holds() {
     let mut cluster = Cluster::new(1, 16);
     for has_ring in [false, true] {
-        cluster.start(0, Limits { disk_reserve_bytes: 0, ..Limits::default() }).await;
         let began = Instant::now();
+        cluster.start(0, Limits { disk_reserve_bytes: 0, ..Limits::default() }).await;
         assert_eq!(get(&cluster, 0).await, "$-1\r\n");
-        assert!(!has_ring || began.elapsed() > READ_LEASE_TERM.mul_f64(0.9), "after {:?}", began.elapsed());
+        let took = began.elapsed();
+        println!("it serves after {took:?}; it had a ring: {has_ring}");
+        assert!(!has_ring || took >= READ_LEASE_TERM, "after {took:?}");
         cluster.stop().await;
     }
 }
