@@ -313,7 +313,8 @@ async fn scripts_are_bounded_in_what_they_call_too() {
     let (too_large, too_long) = ("-ERR the result would have more than", "-ERR the script was stopped");
     for (script, expected) in [
         (format!("{many}return t"), "-ERR reply too large"),
-        (format!("{many}return cjson.encode(t)"), too_large),
+        // Each string would fit, but not the first two together: to encode megabytes can take a loaded machine longer than a script may run.
+        (format!("{many}t[1], t[2] = s:sub(1, 99), string.rep('x', 2^24 - 50) return cjson.encode(t)"), too_large),
         (format!("{many}return cmsgpack.pack(t)"), too_large),
         (format!("{many}return struct.pack(string.rep('s', 4000), unpack(t))"), too_large),
         (format!("{many}return redis.call('mset', unpack(t))"), too_large),

@@ -96,7 +96,8 @@ async fn a_function_may_do_what_its_caller_may() {
 #[tokio::test]
 async fn what_runs_out_of_memory_writes_nothing() {
     let (_served, mut connection) = connect(Limits::default()).await;
-    let fill = "redis.call('set', KEYS[1], 1) local t = {} for i = 1, 1e8 do t[i] = i end";
+    // It asks for 72 MiB at once. To fill the memory bit by bit can take a loaded machine longer than a script may run.
+    let fill = "redis.call('set', KEYS[1], 1) local s = string.rep('x', 2^23) s = s..s..s..s..s..s..s..s..s";
     let refused = "-ERR not enough memory";
     for version in 0..3 {
         exchange(&mut connection, format!("EVAL \"{fill} -- {version}\" 1 k\r\n").as_bytes(), refused).await;
