@@ -250,7 +250,7 @@ impl Broker {
     }
 
     /// From now on the mailbox gets a message for each key that changes and begins with one of these; of all, if there is none.
-    pub(crate) fn tell_of_changes(&self, prefixes: &[Bytes], mailbox: &Arc<Mailbox>) {
+    pub fn tell_of_changes(&self, prefixes: &[Bytes], mailbox: &Arc<Mailbox>) {
         let keeper = Keeper { prefixes: prefixes.to_vec(), mailbox: Arc::downgrade(mailbox) };
         let mut keepers = self.keepers.write();
         keepers.retain(|other| other.mailbox.strong_count() > 0 && !other.mailbox.ptr_eq(&keeper.mailbox));

@@ -184,7 +184,7 @@ impl KeyValue for Coordinator {
     }
 
     async fn announce_listeners(&self) {
-        self.announce().await;
+        futures::join!(self.announce(), self.announce_keepers());
     }
 
     async fn subscribers(

@@ -32,6 +32,15 @@ pub async fn tell_of_changes(coordinator: Coordinator) {
 }
 
 impl Coordinator {
+    /// Returns once all nodes that can be reached tell this one of changes, if a client here needs that.
+    pub(super) async fn announce_keepers(&self) {
+        if self.parts.broker.has_keepers() && self.hears_of_changes() {
+            let (replica, own) = (&self.parts.replica, self.parts.ring.incarnation());
+            replica.changes.listen(own, replica.now_ms());
+            self.ask_all(&Operation::TellOfChanges(uuid_bytes(own))).await;
+        }
+    }
+
     fn ask_for_changes(&self) {
         let (replica, own) = (&self.parts.replica, self.parts.ring.incarnation());
         replica.changes.listen(own, replica.now_ms());

@@ -29,7 +29,7 @@ pub(super) async fn run(server: &Server, client: &Client, commands: &mut [Comman
         (Id::Watch, _) => Box::pin(watch(server, command)).await,
         (Id::Exec, _) => Box::pin(exec(server, command)).await,
         // It is answered, and confirmed once other nodes know who listens.
-        (Id::Subscribe | Id::Psubscribe, _) => return server.store.announce_listeners().await,
+        (Id::Subscribe | Id::Psubscribe | Id::Client, _) => return server.store.announce_listeners().await,
         // XREADGROUP looks for something to take before it writes, whether it waits or not.
         (Id::Xreadgroup, _) | (_, Plan::Wait) => Box::pin(blocking::wait(server, client, command)).await,
         _ => return run_without_blocking(server, commands).await,

@@ -27,11 +27,14 @@ fn is_http(command: &[u8]) -> bool {
     command.eq_ignore_ascii_case(b"post") || command.eq_ignore_ascii_case(b"host:")
 }
 
-/// Whether it subscribes to events of keys. Nodes have to know that before it is answered, or the client would miss some.
+/// Whether it subscribes to events of keys, or to all their changes. Nodes have to know that before it is answered, or the client would miss some.
 fn hears_of_keys(command: &Command) -> bool {
     let subscription = match command.spec.id {
         Id::Subscribe => Subscription::Channel,
         Id::Psubscribe => Subscription::Pattern,
+        Id::Client if command.arguments[1].eq_ignore_ascii_case(b"tracking") => {
+            return command.arguments[2..].iter().any(|option| option.eq_ignore_ascii_case(b"bcast"));
+        }
         _ => return false,
     };
     command.arguments[1..].iter().any(|name| hears_commands(subscription, name))

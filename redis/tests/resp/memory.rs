@@ -60,7 +60,9 @@ pub struct Shared {
     pub most_under_way: AtomicU64,
     /// Transactions so far.
     pub transactions: AtomicU64,
-    /// So many of the next ones find that others have written their keys just before.
+    /// How often all nodes were told who listens.
+    pub announcements: AtomicU64,
+    /// So many of the next transactions find that others have written their keys just before.
     pub overtaken: AtomicU64,
     pub without_ring: AtomicBool,
     /// Whether all keys that change are told of, which is up to the test.
@@ -116,6 +118,7 @@ impl Memory {
             under_way: AtomicU64::new(0),
             most_under_way: AtomicU64::new(0),
             transactions: AtomicU64::new(0),
+            announcements: AtomicU64::new(0),
             overtaken: AtomicU64::new(0),
             without_ring: AtomicBool::new(false),
             tells_of_changes: AtomicBool::new(false),
@@ -305,6 +308,7 @@ impl KeyValue for Memory {
         self.broker.events.set_classes(classes, set_at);
         let announced_at = self.next_timestamp(self.now_ms());
         self.broker.events.note(Uuid::nil(), self.broker.wanted_events(), announced_at.0);
+        self.announcements.fetch_add(1, SeqCst);
     }
 
     async fn subscribers(

@@ -112,3 +112,12 @@ async fn a_transaction_tells_how_many_have_got_its_messages() {
     exchange(&mut connection, request, &format!("+OK\r\n{queued}*4\r\n:0\r\n:1\r\n:1\r\n:2\r\n")).await;
     exchange(&mut listener, b"", "*3\r\n$7\r\nmessage\r\n$4\r\nnews\r\n$1\r\nx\r\n").await;
 }
+
+#[tokio::test]
+async fn who_keeps_copies_of_any_key_is_answered_once_the_store_knows() {
+    let (served, mut connection) = connect(Limits::default()).await;
+    speak_resp3(&mut connection).await;
+    served.store.delay_ms.store(50, SeqCst);
+    exchange(&mut connection, b"CLIENT TRACKING ON BCAST\r\n", "+OK\r\n").await;
+    assert_eq!(served.store.announcements.load(SeqCst), 1);
+}

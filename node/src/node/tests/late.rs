@@ -195,3 +195,20 @@ async fn an_announcement_that_is_overtaken_makes_no_client_deaf() {
     let events = ["first", "second"].map(|key| KeyEvent::new(Bytes::from(key), "del"));
     assert_eq!(other.parts.broker.events.messages(&events).len(), 2);
 }
+
+/// Else a key that is written right after `CLIENT TRACKING ON BCAST` would stay in the client's cache.
+#[tokio::test]
+async fn holders_know_who_keeps_copies_once_that_is_announced() {
+    let asked = Arc::new(Mutex::new(Vec::new()));
+    let noted = asked.clone();
+    let answering = move |request: Request, from| {
+        noted.lock().extend(matches!(request.operation, Some(Operation::TellOfChanges(_))).then_some(from));
+        Box::pin(async move { answer(&request, from) }) as BoxFuture<'static, _>
+    };
+    let holder = with_peers_of(Hello { tells_of_changes: true, ..Hello::default() }, Arc::new(answering)).await;
+    let mailbox = Arc::new(Mailbox::new(1000));
+    holder.parts.broker.tell_of_changes(&[], &mailbox);
+    timeout(TIMEOUT, holder.coordinator.announce_listeners()).await.unwrap();
+    assert_eq!(asked.lock().len(), 2);
+    assert_eq!(holder.parts.replica.changes.turn(super::NOW_MS).0, [Uuid::from_u128(1)], "this one, too");
+}
