@@ -321,8 +321,7 @@ impl AcrossSlots {
             let object = before.get(&key).cloned().unwrap_or_default();
             written.insert(key, object);
         }
-        let is_same = |(key, object): (&Bytes, &Object)| earlier.get(key).map(hash) == Some(hash(object));
-        if written.iter().all(is_same) {
+        if written.iter().all(|(key, object)| done.has_stored(key, object)) {
             return Ok(None);
         }
         if brings_back_pages(before, earlier, &written) {
@@ -365,7 +364,9 @@ impl AcrossSlots {
         done: &mut Done,
     ) -> Result<bool, CommandError> {
         let keys = watched.iter().map(|watched| &watched.key).chain(written.keys()).cloned().collect();
-        let placed = written.iter().map(|(key, object)| Placed::new(key, object)).collect();
+        // What is there already keeps its timestamp, by which a later correction tells whether others have written it.
+        let placed = written.iter().filter(|(key, object)| !done.has_stored(key, object));
+        let placed = placed.map(|(key, object)| Placed::new(key, object)).collect();
         let program = Program { watched, placed, sources: oldest(read, done.now_ms), ..Program::default() };
         let answer = self.store.transact(keys, program.encode_to_vec().into(), done.consistency).await;
         let Answer { changed, placed, .. } = Answer::read(answer.map_err(|error| done.failed(error))?)?;
@@ -425,6 +426,12 @@ struct Done {
 }
 
 impl Done {
+    /// Whether an earlier run has left this under a key.
+    fn has_stored(&self, key: &Bytes, object: &Object) -> bool {
+        let earlier = self.slots.get(&slot(key)).and_then(|earlier| earlier.get(key));
+        earlier.is_some_and(|earlier| content_hash(earlier, self.now_ms) == content_hash(object, self.now_ms))
+    }
+
     /// Once a slot is stored, no error may say that nothing was written, or have libraries send the command again.
     fn failed(&self, error: RequestError) -> RequestError {
         match self.slots.is_empty() {

@@ -81,7 +81,7 @@ pub(crate) struct Transfer {
     /// Why it cannot be put there, as it is answered to a client. Empty: it may be tried.
     #[prost(bytes = "bytes", tag = "5")]
     pub(crate) refusal: Bytes,
-    /// When it began, in milliseconds since 1970.
+    /// When it began, in milliseconds since 1970. Zero in a step that is known to be late, whatever clocks say.
     #[prost(fixed64, tag = "6")]
     pub(crate) begun_ms: u64,
     /// The timestamp of what the new key held then; zero: nothing.

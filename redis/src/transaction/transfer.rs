@@ -43,7 +43,7 @@ const MARK_MS: u64 = 30 * 24 * 3_600_000;
 const TAGS_OF_ALL_SLOTS: u32 = 109_758;
 
 /// From then on, its client may have given up and written the new key.
-const LATE_MS: u64 = 1000;
+pub(super) const LATE_MS: u64 = 1000;
 
 const OVERTAKEN: CommandError =
     CommandError::Fixed("ERR the new key was written meanwhile; what was to get its name has the old one again");
@@ -270,7 +270,7 @@ pub(super) fn run(store: &SnapshotStore, transfer: &Transfer) -> Result<Reply, C
             }
             let written = block_on(target.0.read(target.1))?.object().max_timestamp().unwrap_or_default();
             let is_late = store.now_ms() > transfer.begun_ms + LATE_MS;
-            let is_overtaken = moved.takes_a_name() && is_late && written.0 > transfer.target_written;
+            let is_overtaken = moved.takes_a_name() && is_late && written.0 != transfer.target_written;
             let put = || {
                 let put = store.all_or_nothing(|| block_on(moved.carry((&hidden, &content), target)))?;
                 note_events(store, transfer).map(|()| put)

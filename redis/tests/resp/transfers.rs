@@ -19,9 +19,12 @@ use tokio::sync::oneshot;
 
 async fn served(level: u32) -> (Served, MultiplexedConnection) {
     let served = serve(Memory::of_level(Limits::default(), level)).await;
-    let client = redis::Client::open(format!("redis://{}", served.address)).unwrap();
-    let connection = patient(&client).await;
+    let connection = another(&served).await;
     (served, connection)
+}
+
+async fn another(served: &Served) -> MultiplexedConnection {
+    patient(&redis::Client::open(format!("redis://{}", served.address)).unwrap()).await
 }
 
 async fn run(connection: &mut MultiplexedConnection, line: &str) -> RedisResult<Value> {
@@ -113,6 +116,19 @@ async fn a_script_that_is_stored_in_part_says_so() {
     assert_eq!(seen(&mut connection, &["GET a", "GET b"]).await, ["1", ""]);
 }
 
+/// The next transaction in the slot of a key waits until it is told to go on.
+fn hold_up(store: &Memory, key: &str) -> oneshot::Sender<()> {
+    let (go_on, going_on) = oneshot::channel();
+    *store.held_up.lock().unwrap() = Some((slot(key.as_bytes()), going_on));
+    go_on
+}
+
+async fn until_held_up(store: &Memory) {
+    while store.held_up.lock().unwrap().is_some() {
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+}
+
 /// Runs a script that does something to `a` if `b` holds 1. Once that is stored, and before `b` is, something else happens and `b` is
 /// changed: so the script runs again, and does nothing.
 async fn taken_back(
@@ -124,13 +140,9 @@ async fn taken_back(
     let mut script = cmd("EVAL");
     script.arg(format!("if redis.call('GET', 'b') == '1' then redis.call({call}) redis.call('SET', 'b', 0) end"));
     script.arg(2).arg("a").arg("b");
-    let (go_on, going_on) = oneshot::channel();
-    *served.store.held_up.lock().unwrap() = Some((slot(b"b"), going_on));
-    let mut own = patient(&redis::Client::open(format!("redis://{}", served.address)).unwrap()).await;
+    let (go_on, mut own) = (hold_up(&served.store, "b"), another(served).await);
     let others = async {
-        while served.store.held_up.lock().unwrap().is_some() {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
+        until_held_up(&served.store).await;
         meanwhile(&served.store, connection).await;
         run(connection, "SET b 2").await.unwrap();
         go_on.send(()).unwrap();
@@ -157,6 +169,29 @@ async fn a_script_takes_back_only_what_nobody_has_written_since() {
     }
 }
 
+/// The first correction is about another key of the slot.
+#[tokio::test]
+async fn a_second_correction_takes_back_nothing_that_others_wrote_before_the_first() {
+    const COPY: &str = "local b = redis.call('GET', 'b')
+        if b ~= '3' then redis.call('MSET', 'a', 'new', '{a}copy', b) redis.call('SET', 'b', 0) end";
+    let (served, mut connection) = served(LEVEL_NEWEST).await;
+    seen(&mut connection, &["SET a old", "SET b 1"]).await;
+    let (first, mut own) = (hold_up(&served.store, "b"), another(&served).await);
+    let others = async {
+        until_held_up(&served.store).await;
+        seen(&mut connection, &["SET a new", "SET b 2"]).await;
+        let second = hold_up(&served.store, "b");
+        first.send(()).unwrap();
+        until_held_up(&served.store).await;
+        run(&mut connection, "SET b 3").await.unwrap();
+        second.send(()).unwrap();
+    };
+    let mut script = cmd("EVAL");
+    let (ended, ()) = tokio::join!(script.arg(COPY).arg(2).arg("a").arg("b").exec_async(&mut own), others);
+    assert_eq!(seen(&mut connection, &["GET a", "GET {a}copy"]).await, ["new", "2"]);
+    assert!(ended.is_err());
+}
+
 /// Pages that no key names are deleted at any time.
 #[tokio::test]
 async fn a_script_does_not_bring_back_a_collection_without_its_pages() {
@@ -175,7 +210,9 @@ async fn a_script_does_not_bring_back_a_collection_without_its_pages() {
 /// The clock of the node that was asked is set back while the name is on its way, as if another node with a slower one went on.
 #[tokio::test]
 async fn a_name_that_another_node_gives_undoes_no_write_whatever_its_clock_says() {
-    for (meanwhile, after) in [(&["SET b later"][..], ["moved", "later"]), (&[], ["", "moved"])] {
+    for (meanwhile, after) in
+        [(&["SET b later"][..], ["moved", "later"]), (&["DEL b"], ["moved", ""]), (&[], ["", "moved"])]
+    {
         let (served, mut connection) = served(LEVEL_NEWEST).await;
         seen(&mut connection, &["SET a moved", "SET b earlier"]).await;
         served.store.ahead_ms.store(50_000, SeqCst);
@@ -184,10 +221,29 @@ async fn a_name_that_another_node_gives_undoes_no_write_whatever_its_clock_says(
         served.store.read_only.lock().unwrap().clear();
         served.store.ahead_ms.store(0, SeqCst);
         seen(&mut connection, meanwhile).await;
+        served.store.collect();
         let across_slots = AcrossSlots::new(Arc::new(served.store.clone()));
         across_slots.end_transfer(&notes(&served.store)[0]).await.unwrap();
         assert_eq!(seen(&mut connection, &["GET a", "GET b"]).await, after);
     }
+}
+
+/// The same if the node that was asked goes on itself, once its client may have given up.
+#[tokio::test]
+async fn a_name_that_is_given_late_undoes_no_write_whatever_the_clock_said() {
+    let (served, mut connection) = served(LEVEL_NEWEST).await;
+    run(&mut connection, "SET a moved").await.unwrap();
+    served.store.ahead_ms.store(50_000, SeqCst);
+    let (go_on, mut own) = (hold_up(&served.store, "a"), another(&served).await);
+    let others = async {
+        until_held_up(&served.store).await;
+        served.store.ahead_ms.store(0, SeqCst);
+        tokio::time::sleep(Duration::from_millis(1100)).await;
+        run(&mut connection, "SET b later").await.unwrap();
+        go_on.send(()).unwrap();
+    };
+    tokio::join!(run(&mut own, "RENAME a b"), others).0.unwrap_err();
+    assert_eq!(seen(&mut connection, &["GET a", "GET b"]).await, ["moved", "later"]);
 }
 
 fn notes(store: &Memory) -> Vec<Bytes> {

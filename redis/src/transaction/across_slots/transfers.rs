@@ -11,7 +11,7 @@ use crate::protocol::reply::{Protocol, Reply};
 use crate::store::{Consistency, HELD_BYTES_MAX, KeyValue, RequestError};
 use crate::transaction::backups::Backups;
 use crate::transaction::messages::{Answer, Placed, Program, Step, Transfer};
-use crate::transaction::transfer::{Hidden, UNREADABLE, did_something, kept, uncertain};
+use crate::transaction::transfer::{Hidden, LATE_MS, UNREADABLE, did_something, kept, uncertain};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::{Object, Payload, Value, stored_string};
@@ -19,7 +19,9 @@ use dynamo::ring::LEVEL_NOTES;
 use dynamo::token::slot;
 use prost::Message;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 /// Most transfers of which what was kept is deleted in one step.
 const FORGOTTEN_MAX: usize = 128;
@@ -63,7 +65,7 @@ impl AcrossSlots {
         mut objects: ByKey,
     ) -> Result<(Answer, bool), CommandError> {
         let moved = transfer.moved()?;
-        let source = moved.source();
+        let (source, late_from) = (moved.source(), Instant::now() + Duration::from_millis(LATE_MS));
         let taken =
             self.step(transfer, Step::Take, protocol, transfer.keys_taken_from(&source), consistency).await?;
         if !taken.replies.first().is_some_and(did_something) {
@@ -72,7 +74,7 @@ impl AcrossSlots {
         // Most of its pages are what they were.
         objects.retain(|key, _| is_page(key) && slot(key) == slot(&source));
         // From here on something was taken, so an error may not say that nothing was done.
-        let (refusal, put) = self.put(transfer, objects, consistency).await.map_err(uncertain)?;
+        let (refusal, put) = self.put(transfer, objects, late_from, consistency).await.map_err(uncertain)?;
         let Some(refusal) = refusal else {
             let pushes = matches!(moved.command, Id::Lmove | Id::Blmove | Id::Rpoplpush | Id::Brpoplpush);
             let events = if pushes { [put, taken.events] } else { [taken.events, put] }.concat();
@@ -91,9 +93,7 @@ impl AcrossSlots {
             let found = read_strictly(&*self.store, note).await?;
             let Some(note) = found.visible(0).map(|note| note.string()) else { return Ok(()) };
             let transfer = Transfer::decode(note).map_err(|_| UNREADABLE)?;
-            // It is late, whatever the clock of its node said.
-            let late = Transfer { begun_ms: 0, ..transfer.clone() };
-            match self.put(&late, ByKey::new(), Consistency::default()).await?.0 {
+            match self.put(&transfer, ByKey::new(), Instant::now(), Consistency::default()).await?.0 {
                 None => clean_up(&*self.store, &transfer).await,
                 Some(_) => self.give_back(&transfer).await,
             }
@@ -143,11 +143,12 @@ impl AcrossSlots {
     }
 
     /// Puts what was taken where it belongs. Returns why it cannot be there, as a client is answered, and what has happened to the key
-    /// there.
+    /// there. `late_from`: when the client may have given up.
     async fn put(
         &self,
         transfer: &Transfer,
         mut objects: ByKey,
+        late_from: Instant,
         consistency: Consistency,
     ) -> Result<(Option<Bytes>, Vec<KeyEvent>), CommandError> {
         let moved = transfer.moved()?;
@@ -167,7 +168,8 @@ impl AcrossSlots {
                         objects.insert(content.clone(), Object::default());
                     }
                     let given = objects.iter().map(|(key, object)| Placed::new(key, object)).collect();
-                    let transfer = Transfer { given, refusal: refusal.clone(), ..transfer.clone() };
+                    let begun_ms = if Instant::now() < late_from { transfer.begun_ms } else { 0 };
+                    let transfer = Transfer { given, begun_ms, refusal: refusal.clone(), ..transfer.clone() };
                     self.step(&transfer, Step::Put, 2, keys.clone(), consistency).await
                 }
                 Err(error) => Err(error.into()),
