@@ -254,7 +254,16 @@ pub async fn put_over(
     if item.expires_at_ms != *until {
         commands.push(expiry(&item.key, item.expires_at_ms));
     }
-    if commands.is_empty() { Ok(()) } else { carry_out(store, database, &item.key, commands).await.map(drop) }
+    if commands.is_empty() {
+        return Ok(());
+    }
+    commands.insert(0, vec![word("EXISTS"), item.key.clone()]);
+    match carry_out(store, database, &item.key, commands).await {
+        Ok(replies) if replies.first().is_some_and(|exists| exists == ":1\r\n") => Ok(()),
+        // The key has expired since it was read, or the few elements lie in more pages than one step can take.
+        Ok(_) | Err(PutError::Refused(_)) => put(store, item).await,
+        Err(error) => Err(error),
+    }
 }
 
 /// The command that makes a key hold a value. If there is such a key already, it does so only if it `replaces` that.

@@ -99,13 +99,15 @@ pub struct Consumer {
 }
 
 impl Stream {
-    /// Whether clients find the same entries, and groups that were given the same.
+    /// Whether clients find the same entries, and groups with the same consumers that were given the same.
     pub(super) fn is_same(&self, other: &Self) -> bool {
         let groups = |stream: &Self| {
             let given = |group: &Group| {
                 let pending =
                     group.pending.iter().map(|pending| (pending.id, pending.consumer.clone(), pending.times));
-                (group.name.clone(), group.last, pending.collect::<Vec<_>>())
+                let mut consumers: Vec<_> = group.consumers.iter().map(|consumer| consumer.name.clone()).collect();
+                consumers.sort_unstable();
+                (group.name.clone(), group.last, pending.collect::<Vec<_>>(), consumers)
             };
             let mut groups: Vec<_> = stream.groups.iter().map(given).collect();
             groups.sort_unstable();

@@ -28,13 +28,15 @@ impl Objects for All {
     }
 }
 
-/// Carries out transactions, and nothing else. One of them, by its number, it keeps for later and says that time ran out.
+/// Carries out transactions, and nothing else. One of them, by its number, it keeps for later and says that time ran out; another one it
+/// finds too large.
 #[derive(Default)]
 struct Transactions {
     objects: Mutex<All>,
     limits: Limits,
     begun: Mutex<usize>,
     stalls_at: usize,
+    refuses_at: usize,
     stalled: Mutex<Option<(Vec<Bytes>, Bytes)>>,
 }
 
@@ -62,6 +64,9 @@ impl KeyValue for Transactions {
         if number == self.stalls_at {
             *self.stalled.lock() = Some((keys, program));
             return Err(RequestError::TimedOut(Duration::ZERO));
+        }
+        if number == self.refuses_at {
+            return Err(crate::store::held_too_much());
         }
         let mut all = self.objects.lock();
         let timestamp = Hlc::from_wall(NOW_MS + 1000 * number as u64);
@@ -160,7 +165,7 @@ async fn much_that_was_not_acknowledged_comes_back_with_a_stream() {
             last: id(last),
             read: last,
             pending: (1..=last).map(pending).collect(),
-            consumers: (0..3).map(consumer).collect(),
+            consumers: (0..4).map(consumer).collect(),
         };
         let stream = Stream {
             entries: (GONE + 1..=last).map(entry).collect(),
@@ -184,4 +189,38 @@ async fn much_that_was_not_acknowledged_comes_back_with_a_stream() {
             assert!(found.pending == group.pending, "{last}");
         }
     }
+}
+
+fn set_of(members: &[&'static str], expires_at_ms: Option<u64>) -> (Item, Value) {
+    let value = Value::Set(members.iter().copied().map(Bytes::from).collect());
+    (Item { database: 0, key: Bytes::from("set"), value: Ok(value.clone()), expires_at_ms }, value)
+}
+
+/// Few elements may lie in more pages than a transaction can read.
+#[tokio::test]
+async fn what_differs_too_much_for_one_step_is_written_whole() {
+    let ((before, here), (item, value)) = (set_of(&["a", "b"], None), set_of(&["a", "c"], None));
+    let store = Transactions { refuses_at: 2, ..Transactions::default() };
+    put(&store, &before).await.unwrap();
+    put_over(&store, &item, &(here, None)).await.unwrap();
+    assert!(store.items()[&item.key].is_same(&value));
+}
+
+#[tokio::test]
+async fn what_has_expired_since_it_was_compared_is_written_whole() {
+    for members in [&["a", "b"][..], &["a"]] {
+        let (store, (item, value)) = (Transactions::default(), set_of(members, Some(NOW_MS + 60_000)));
+        put_over(&store, &item, &(set_of(&["a"], None).1, Some(NOW_MS - 1))).await.unwrap();
+        assert!(store.items().get(&item.key).is_some_and(|found| found.is_same(&value)), "{members:?}");
+    }
+}
+
+#[test]
+fn streams_differ_by_consumers_that_have_nothing_pending() {
+    let stream = |names: &[&'static str], seen_ms| {
+        let consumers = names.iter().map(|&name| Consumer { name: name.into(), seen_ms }).collect();
+        Value::Stream(Stream { groups: vec![Group { consumers, ..Group::default() }], ..Stream::default() })
+    };
+    assert!(stream(&["a", "b"], 1).is_same(&stream(&["b", "a"], 2)));
+    assert!(!stream(&["a", "b"], 1).is_same(&stream(&["a"], 1)));
 }
