@@ -49,7 +49,10 @@ pub fn clients_wait(cluster: &KeyValueCluster) -> bool {
 #[must_use]
 pub fn is_closed(cluster: &KeyValueCluster) -> bool {
     let follows = cluster.spec.restore.as_ref().is_some_and(|restore| restore.follow);
-    taken_over(cluster).is_some() || follows && clients_wait(cluster)
+    // The last backup is completed when the spec no longer says so.
+    let status = cluster.status.as_ref().and_then(|status| status.restore.as_ref());
+    let has_followed = status.is_some_and(|restore| restore.up_to.is_some());
+    taken_over(cluster).is_some() || (follows || has_followed) && clients_wait(cluster)
 }
 
 /// Whether the cluster follows another one, and holds what that had at some time.

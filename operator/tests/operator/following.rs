@@ -2,7 +2,7 @@
 
 use crate::backups::{World, arguments, at, defaults, job};
 use crate::fake_api::ApiServer;
-use annulus_operator::build::{Purpose, build, clients_wait, follows};
+use annulus_operator::build::{Purpose, build, clients_wait, follows, is_closed};
 use annulus_operator::crd::{JobPhase, JobStatus, RingStatus};
 use annulus_operator::jobs::{JobReport, may_have_jobs};
 use annulus_operator::observe;
@@ -48,9 +48,10 @@ fn a_cluster_that_follows_lets_clients_in_once_it_has_taken_over() {
     let last = world.round().create.remove(0);
     assert!(!arguments(&last.spec.unwrap().template).contains(&"--follow".to_owned()));
     assert!(clients_wait(&world.cluster) && !follows(&world.cluster), "the newest backup is not complete");
+    assert!(is_closed(&world.cluster), "what clients write at a node by its name would be deleted");
     world.end(JobPhase::Succeeded, "");
     world.round();
-    assert!(!clients_wait(&world.cluster));
+    assert!(!clients_wait(&world.cluster) && !is_closed(&world.cluster));
     world.cluster.spec.restore.as_mut().unwrap().follow = true;
     assert!(check_backups(&world.cluster).unwrap_err().to_string().contains("clients use the cluster already"));
 }
@@ -106,7 +107,7 @@ fn a_cluster_that_followed_stays_closed_until_it_has_taken_over() {
     let restore = world.cluster.spec.restore.take();
     for _ in 0..3 {
         world.round();
-        assert!(clients_wait(&world.cluster) && world.seen.jobs.is_empty());
+        assert!(clients_wait(&world.cluster) && is_closed(&world.cluster) && world.seen.jobs.is_empty());
     }
     let said = JobReport::before(&world.cluster).waiting(&world.cluster).pop().unwrap();
     assert!(said.needs_help() && said.to_string().contains("put it back without follow"), "{said}");
