@@ -106,6 +106,8 @@ pub async fn restore(
     if let Some(followed) = &note.followed {
         Takeover::leave(from.1, followed, &*store, progress).await;
     }
+    // A backup that was followed may be named itself now. By that name, the same restore finds that it is done.
+    from.0.clone_into(&mut note.from);
     note.is_done = true;
     write_note(&*store, &note).await
 }

@@ -166,6 +166,25 @@ fn a_restore_that_was_interrupted_deletes_nothing_that_clients_wrote() -> anyhow
     other.stop()
 }
 
+/// The pod that has taken over is killed before it has said so, and the next one finds what clients have written since.
+#[test]
+fn a_planned_switch_can_be_run_twice() -> anyhow::Result<()> {
+    let (mut ring, mut other) = (Ring::start(&["--nodes", "3"])?, Ring::start(&["--nodes", "3"])?);
+    let folder = tempfile::tempdir()?;
+    let url = format!("file://{}", folder.path().display());
+    let _: () = connect(&ring, 0)?.set("key", "value")?;
+    ensure!(guest(&ring, &["backup", "--to", &url, "--name", "last"])?.status.success());
+    Follower::start(&other, &url)?.wait_for(&url, "last")?;
+    let mut to = connect(&other, 0)?;
+    for written in 1..=2 {
+        let done = guest_with(&other, &["restore", "--from", &format!("{url}/last")], &ANEW)?;
+        ensure!(done.status.success(), "{done:?}");
+        ensure!(to.incr::<_, _, u64>("of a client", 1)? == written);
+    }
+    ring.stop()?;
+    other.stop()
+}
+
 /// Has each of some keys hold anything, or nothing. Much of it is the same each time.
 fn write_anything(client: &mut Connection, random: &mut StdRng) -> anyhow::Result<()> {
     const KEYS: usize = 1500;
