@@ -4,6 +4,8 @@ use crate::cluster::Cluster;
 use annulus_tests::ledger::{Ledger, Verdict};
 use annulus_tests::workload::{self, Counters, Shape, Workload};
 use anyhow::{Context, ensure};
+use redis::aio::MultiplexedConnection;
+use redis::{AsyncConnectionConfig, RedisResult};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -12,6 +14,7 @@ const SHAPE: Shape = Shape { writers: 8, keys: 800, value_bytes: 600 };
 const PAUSE: Duration = Duration::from_millis(3);
 /// How long replicas may take to be equal once nothing fails any more.
 const EQUAL_MAX: Duration = Duration::from_secs(60);
+const REPLY_MAX: Duration = Duration::from_secs(10);
 
 /// Clients at work.
 pub struct Load {
@@ -89,6 +92,16 @@ impl Load {
     }
 }
 
+/// Connects a client that outwaits a failover. By default it would give up a request after 500 ms, before another holder has it.
+///
+/// # Errors
+/// When nothing answers at the address.
+pub async fn connect(address: &str) -> RedisResult<MultiplexedConnection> {
+    let config =
+        AsyncConnectionConfig::new().set_connection_timeout(Some(REPLY_MAX)).set_response_timeout(Some(REPLY_MAX));
+    redis::Client::open(format!("redis://{address}/"))?.get_multiplexed_async_connection_with_config(&config).await
+}
+
 /// Waits until each of three nodes by itself has what was acknowledged; how many keys do not at the end.
 async fn until_equal(cluster: &Cluster, ledger: &Ledger) -> anyhow::Result<(u64, u64)> {
     let began = Instant::now();
@@ -108,8 +121,7 @@ async fn until_equal(cluster: &Cluster, ledger: &Ledger) -> anyhow::Result<(u64,
 
 /// Reads all keys at one node without asking another.
 async fn alone(address: &str, ledger: &Ledger) -> anyhow::Result<(u64, u64)> {
-    let mut connection =
-        redis::Client::open(format!("redis://{address}/"))?.get_multiplexed_async_connection().await?;
+    let mut connection = connect(address).await?;
     let mut consistency = redis::cmd("ANNULUS");
     consistency.arg("CONSISTENCY").arg(1).arg(2).arg("SLOPPY");
     consistency.query_async::<()>(&mut connection).await.context("reading at one node alone")?;

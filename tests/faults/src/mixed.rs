@@ -2,7 +2,7 @@
 //! goes on at another, as behind a Service, so that no request may fail.
 
 use crate::cluster::Cluster;
-use crate::load::Outcome;
+use crate::load::{Outcome, connect};
 use anyhow::{Context, ensure};
 use redis::aio::MultiplexedConnection;
 use redis::{Cmd, FromRedisValue, Value, from_redis_value};
@@ -17,7 +17,6 @@ const PAUSE: Duration = Duration::from_millis(3);
 /// Tries of one request before it counts as failed, and how much longer each pause between them is: as stock clients have them.
 const TRIES_MAX: u32 = 4;
 const TRY_PAUSE: Duration = Duration::from_millis(100);
-const REPLY_MAX: Duration = Duration::from_secs(10);
 /// How long replicas may take to be equal once nothing fails any more.
 const EQUAL_MAX: Duration = Duration::from_secs(60);
 /// Gives a lock back if it is still the client's.
@@ -136,8 +135,7 @@ impl Expected {
 
     /// What a node by itself lacks, and what it has that nobody has written or that was removed.
     async fn missed_at(&self, address: &str) -> anyhow::Result<(u64, u64)> {
-        let client = redis::Client::open(format!("redis://{address}/"))?;
-        let mut node = client.get_multiplexed_async_connection().await?;
+        let mut node = connect(address).await?;
         let alone = redis::cmd("ANNULUS").arg("CONSISTENCY").arg(1).arg(2).arg("SLOPPY").clone();
         alone.query_async::<()>(&mut node).await.context("reading at one node alone")?;
         let (mut lost, mut invented) = (0, 0);
@@ -296,13 +294,12 @@ impl Client {
 
     async fn attempt<T: FromRedisValue>(&mut self, commands: &[Cmd]) -> anyhow::Result<T> {
         if self.connection.is_none() {
-            let client = redis::Client::open(format!("redis://{}/", self.addresses[self.at]))?;
-            self.connection = Some(client.get_multiplexed_async_connection().await?);
+            self.connection = Some(connect(&self.addresses[self.at]).await?);
         }
         let connection = self.connection.as_mut().context("there is no connection")?;
         let mut together = redis::pipe();
         commands.iter().for_each(|command| _ = together.add_command(command.clone()));
-        let replies: Vec<Value> = tokio::time::timeout(REPLY_MAX, together.query_async(connection)).await??;
+        let replies: Vec<Value> = together.query_async(connection).await?;
         Ok(from_redis_value(replies.into_iter().next_back().context("no reply")?)?)
     }
 }

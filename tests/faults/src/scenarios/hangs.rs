@@ -3,7 +3,7 @@
 
 use super::{Found, Scenario, seconds};
 use crate::cluster::Cluster;
-use crate::load::Outcome;
+use crate::load::{Outcome, connect};
 use anyhow::{Context, ensure};
 use futures::future::try_join_all;
 use nix::sys::signal::Signal;
@@ -20,7 +20,6 @@ const STANDS_STILL: Duration = Duration::from_millis(2500);
 const GOES_ON_SECONDS: f64 = 1.0;
 /// How long lists may be on their way to another hash slot whose client was not answered.
 const MOVED_MAX: Duration = Duration::from_secs(60);
-const REPLY_MAX: Duration = Duration::from_secs(10);
 
 pub(super) fn scenarios() -> Vec<Scenario> {
     vec![Scenario {
@@ -90,8 +89,7 @@ impl Client {
     async fn new(name: String, addresses: &[String]) -> anyhow::Result<Self> {
         let mut nodes = Vec::new();
         for address in addresses {
-            let client = redis::Client::open(format!("redis://{address}/"))?;
-            let mut node = client.get_multiplexed_async_connection().await?;
+            let mut node = connect(address).await?;
             // Fallbacks may keep what reads then miss.
             cmd("ANNULUS").arg("CONSISTENCY").arg(2).arg(2).arg("STRICT").exec_async(&mut node).await?;
             nodes.push(node);
@@ -154,11 +152,10 @@ impl Client {
     async fn ask<T: FromRedisValue>(&mut self, step: u64, command: &Cmd) -> RedisResult<T> {
         let at = usize::try_from(step).unwrap_or_default() % self.nodes.len();
         let begun = Instant::now();
-        let reply = tokio::time::timeout(REPLY_MAX, command.query_async(&mut self.nodes[at])).await;
+        let reply = command.query_async(&mut self.nodes[at]).await;
         self.longest = self.longest.max(begun.elapsed());
-        let reply = reply.map_err(|_| std::io::Error::from(std::io::ErrorKind::TimedOut))??;
-        self.answered += 1;
-        Ok(reply)
+        self.answered += u64::from(reply.is_ok());
+        reply
     }
 
     /// How many keys show something else than their last answered writes have left.
