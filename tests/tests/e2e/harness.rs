@@ -4,12 +4,16 @@ use annulus_tests::kvc::{Kvc, kubectl, kubectl_ok};
 use annulus_tests::ledger::Ledger;
 use annulus_tests::workload::{self, Counters, Shape, Workload};
 use anyhow::{Context, ensure};
+use redis::aio::MultiplexedConnection;
+use redis::{AsyncConnectionConfig, Client, RedisResult};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// Longest time for anything that a cluster does.
 pub const LIMIT: Duration = Duration::from_secs(300);
+
+const REPLY_MAX: Duration = Duration::from_secs(10);
 
 /// Fewer requests than this show nothing.
 const REQUESTS_MIN: u64 = 1_000;
@@ -39,6 +43,13 @@ pub async fn fresh_namespace(name: &str) -> anyhow::Result<()> {
     // As strict as Kubernetes can be about pods.
     let restricted = "pod-security.kubernetes.io/enforce=restricted";
     kubectl_ok(&["label", "namespace", name, restricted], "").await.map(drop)
+}
+
+/// One connection, which is not made again. By default it would give up a request after 500 ms.
+pub async fn connect_once(client: &Client) -> RedisResult<MultiplexedConnection> {
+    let config =
+        AsyncConnectionConfig::new().set_connection_timeout(Some(REPLY_MAX)).set_response_timeout(Some(REPLY_MAX));
+    client.get_multiplexed_async_connection_with_config(&config).await
 }
 
 /// Removes the cluster and its namespace, so that the next test has the machine to itself.

@@ -1,6 +1,6 @@
 //! Applications that find the store on localhost, since their pods have a label.
 
-use crate::harness::{LIMIT, clean_up, fresh_namespace, manifest};
+use crate::harness::{LIMIT, clean_up, connect_once, fresh_namespace, manifest};
 use annulus_tests::kvc::{Kvc, kubectl, kubectl_ok};
 use anyhow::{Context, bail, ensure};
 use std::process::Command;
@@ -156,7 +156,7 @@ async fn a_service_account_logs_in_from_another_namespace_without_a_secret() -> 
     let log_in = async |audience: &[&str]| {
         let create = ["-n", "sidecar-web", "create", "token", "default"];
         let token = kubectl_ok(&[&create, audience].concat(), "").await?;
-        let mut connection = client.get_multiplexed_async_connection().await?;
+        let mut connection = connect_once(&client).await?;
         let account = "system:serviceaccount:sidecar-web:default";
         anyhow::Ok(redis::cmd("AUTH").arg(account).arg(token.trim()).exec_async(&mut connection).await)
     };

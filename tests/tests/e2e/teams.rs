@@ -1,7 +1,7 @@
 //! Two teams with a namespace each, and a cluster that lets in one of them: users are resources, and applications connect by their
 //! Secrets.
 
-use crate::harness::{LIMIT, clean_up, cluster, fresh_namespace};
+use crate::harness::{LIMIT, clean_up, cluster, connect_once, fresh_namespace};
 use annulus_tests::kvc::{kubectl, kubectl_ok};
 use anyhow::{Context, ensure};
 use std::time::{Duration, Instant};
@@ -33,7 +33,7 @@ async fn redis_url(team: &str) -> anyhow::Result<String> {
 async fn refusal(url: &str, command: &str) -> anyhow::Result<String> {
     let client = redis::Client::open(url)?;
     let answer = async {
-        let mut connection = client.get_multiplexed_async_connection().await?;
+        let mut connection = connect_once(&client).await?;
         let mut words = command.split(' ');
         let mut request = redis::cmd(words.next().unwrap_or_default());
         for word in words {

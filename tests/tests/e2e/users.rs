@@ -1,7 +1,7 @@
 //! Users from a Secret: nobody gets in without one, be it the operator's or declared by hand, and a Secret that is missing is
 //! named.
 
-use crate::harness::{LIMIT, clean_up, cluster, fresh_namespace, manifest};
+use crate::harness::{LIMIT, clean_up, cluster, connect_once, fresh_namespace, manifest};
 use annulus_tests::kvc::{Kvc, kubectl_ok};
 use anyhow::{Context, bail, ensure};
 use redis::RedisError;
@@ -104,7 +104,7 @@ async fn connected(address: &str, user: &str) -> Result<redis::aio::MultiplexedC
     let client = redis::Client::open(format!("redis://{user}{address}/"))?;
     let began = Instant::now();
     loop {
-        match client.get_multiplexed_async_connection().await {
+        match connect_once(&client).await {
             Err(error) if error.is_connection_refusal() && began.elapsed() < SERVICE_WITHIN => {
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
