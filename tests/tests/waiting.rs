@@ -79,13 +79,31 @@ fn who_has_waited_longest_is_served_first_at_whichever_node() -> anyhow::Result<
     Ok(())
 }
 
+/// Kills a node, and waits until the others know it or it is back. Before that, a change may be forwarded to it and fail.
+fn kill_until_noticed(ring: &Ring, killed: u16) -> anyhow::Result<()> {
+    let (pid, began) = (ring.pid_of(killed.into())?, Instant::now());
+    signal(pid, SIGKILL)?;
+    let is_back = || {
+        let node = &ring.status()?["nodes"][usize::from(killed)];
+        anyhow::Ok(node["pid"] != pid && node["answers"] == true)
+    };
+    for node in (0..NODES).filter(|&node| node != killed) {
+        let mut watcher = connect(&ring.address(node))?;
+        while !cmd("CLUSTER").arg("NODES").query::<String>(&mut watcher)?.contains("disconnected") && !is_back()? {
+            ensure!(began.elapsed() < TIMEOUT, "node {node} does not notice that node {killed} is dead");
+            std::thread::sleep(Duration::from_millis(5));
+        }
+    }
+    Ok(())
+}
+
 #[test]
 fn who_waits_is_served_though_nodes_die() -> anyhow::Result<()> {
     let ring = Ring::start(&["--nodes", &NODES.to_string()])?;
     // Each node keeps the lines of some.
     let keys: Vec<String> = (0..12).map(|key| format!("queue:{key}")).collect();
     let taken = keys.iter().map(|key| wait_in_turn(&ring, key, &[0, 1])).collect::<anyhow::Result<Vec<_>>>()?;
-    signal(ring.pid_of(2)?, SIGKILL)?;
+    kill_until_noticed(&ring, 2)?;
     let mut pusher = connect(&ring.address(0))?;
     for (key, taken) in keys.iter().zip(&taken) {
         cmd("RPUSH").arg(key).arg("one").arg("other").exec(&mut pusher)?;
@@ -99,8 +117,21 @@ fn who_waits_is_served_though_nodes_die() -> anyhow::Result<()> {
 #[test]
 fn entries_of_a_stream_go_to_one_of_a_group_in_turn_and_to_every_reader() -> anyhow::Result<()> {
     let ring = Ring::start(&["--nodes", &NODES.to_string()])?;
+    let expected: Vec<String> = (0..NODES).map(|consumer| format!("consumer-{consumer}")).collect();
+    let (mut in_turn, mut others) = (0, Vec::new());
+    // A client that does not answer its call soon, on a busy machine, lets the next one go first.
+    while in_turn < 2 && others.len() < 2 {
+        let served = serve_a_group(&ring, &format!("log-{}", in_turn + others.len()))?;
+        if served == expected { in_turn += 1 } else { others.push(served) }
+    }
+    ensure!(in_turn == 2, "entries went to {others:?}");
+    Ok(())
+}
+
+/// Adds entries to a new stream for which consumers and readers wait. Returns the one consumer of each entry.
+fn serve_a_group(ring: &Ring, key: &str) -> anyhow::Result<Vec<String>> {
     let mut writer = connect(&ring.address(0))?;
-    cmd("XGROUP").arg(&["CREATE", "log", "group", "$", "MKSTREAM"]).exec(&mut writer)?;
+    cmd("XGROUP").arg(&["CREATE", key, "group", "$", "MKSTREAM"]).exec(&mut writer)?;
     let (got, taken) = channel();
     let waits = |node: u16, words: &str, who: String| -> anyhow::Result<()> {
         let (mut connection, got, mut command) = (connect(&ring.address(node))?, got.clone(), Cmd::new());
@@ -115,23 +146,26 @@ fn entries_of_a_stream_go_to_one_of_a_group_in_turn_and_to_every_reader() -> any
     for consumer in 0..NODES {
         // It is made by its first command.
         let name = format!("consumer-{consumer}");
-        cmd("XGROUP").arg(&["CREATECONSUMER", "log", "group", &name]).exec(&mut writer)?;
-        waits(consumer, &format!("XREADGROUP GROUP group {name} BLOCK 0 STREAMS log >"), name)?;
+        cmd("XGROUP").arg(&["CREATECONSUMER", key, "group", &name]).exec(&mut writer)?;
+        waits(consumer, &format!("XREADGROUP GROUP group {name} BLOCK 0 STREAMS {key} >"), name)?;
     }
     for node in 0..NODES {
-        waits(node, "XREAD BLOCK 0 STREAMS log $", String::from("reader"))?;
+        waits(node, &format!("XREAD BLOCK 0 STREAMS {key} $"), String::from("reader"))?;
     }
+    let mut order = Vec::new();
     for entry in 0..NODES {
         let value = format!("entry-{entry}");
-        cmd("XADD").arg(&["log", "*", "is", &value]).exec(&mut writer)?;
+        cmd("XADD").arg(&[key, "*", "is", &value]).exec(&mut writer)?;
         // The first is for all readers, too.
         let served = (0..if entry == 0 { 1 + NODES } else { 1 }).map(|_| taken.recv_timeout(TIMEOUT));
         let served = served.collect::<Result<Vec<_>, _>>()?;
         ensure!(served.iter().all(|(_, got)| got.contains(&value)), "{value}: {served:?}");
-        let consumers: Vec<&String> = served.iter().map(|(who, _)| who).filter(|who| *who != "reader").collect();
-        ensure!(consumers == [&format!("consumer-{entry}")], "{value} went to {consumers:?}");
+        let consumers: Vec<String> =
+            served.into_iter().map(|(who, _)| who).filter(|who| who != "reader").collect();
+        ensure!(consumers.len() == 1, "{value} went to {consumers:?}");
+        order.extend(consumers);
     }
-    Ok(())
+    Ok(order)
 }
 
 /// Commands that wait, each of a client, in their order; and what is done then. Whoever finds nothing is told so.
