@@ -305,26 +305,29 @@ fn a_restore_of_what_is_missing_spares_newer_writes() -> anyhow::Result<()> {
     for (key, value) in everything(&mut client)? {
         expected.insert(key, value);
     }
-    let write = |first: u64| -> anyhow::Result<()> {
+    let write = |first: u64, end: u64| -> anyhow::Result<()> {
         let mut client = connect(&ring, u16::try_from(first % 3)?)?;
-        for number in (first..KEYS).step_by(usize::try_from(CLIENTS)?) {
+        for number in (first..end).step_by(usize::try_from(CLIENTS)?) {
             // A change, which takes its turn: a value may be hidden by what is written in the very same moment.
             cmd("SET").arg(format!("noise:{number}")).arg(&["newer", "GET"]).exec(&mut client)?;
         }
         Ok(())
     };
+    // The last writes wait for the end of the restore, so that it finds keys missing however late it starts.
+    let held_back = KEYS - CLIENTS;
     let restored = std::thread::scope(|scope| {
-        let clients: Vec<_> = (0..CLIENTS).map(|first| scope.spawn(move || write(first))).collect();
+        let clients: Vec<_> = (0..CLIENTS).map(|first| scope.spawn(move || write(first, held_back))).collect();
         let restored = guest(&ring, &["restore", "--from", &url, "--only-missing"])?;
         for client in clients {
             client.join().map_err(|_| anyhow::anyhow!("a client panicked"))??;
         }
         anyhow::Ok(restored)
     })?;
+    (held_back..KEYS).try_for_each(|first| write(first, KEYS))?;
     let report = report(&restored)?;
     ensure!(restored.status.success() && report["skipped"] == 0, "{restored:?}");
     let kept = report["kept"].as_u64().context("it does not say how many it has kept")?;
-    ensure!((3..3 + KEYS).contains(&kept), "clients have written all of them before or after it: {kept}");
+    ensure!((3..3 + KEYS).contains(&kept), "it has kept {kept} keys, not those that clients wrote");
     for number in 0..KEYS {
         let value: Vec<u8> = client.get(format!("noise:{number}"))?;
         ensure!(value == b"newer", "noise:{number} is the old one again");

@@ -140,30 +140,53 @@ fn a_ring_is_made_equal_to_one_backup_after_the_other_and_takes_over() -> anyhow
 #[test]
 fn a_restore_that_was_interrupted_deletes_nothing_that_clients_wrote() -> anyhow::Result<()> {
     const KEYS: u64 = 20_000;
-    let (mut ring, mut other) = (Ring::start(&["--nodes", "3"])?, Ring::start(&["--nodes", "3"])?);
+    const TRIES_MAX: usize = 3;
+    let mut ring = Ring::start(&["--nodes", "3"])?;
     let folder = tempfile::tempdir()?;
     let url = format!("file://{}", folder.path().display());
-    let (mut from, mut to) = (connect(&ring, 0)?, connect(&other, 0)?);
-    set_all(&mut from, (0..KEYS).map(|number| (format!("key:{number}"), vec![b'x'; 100])))?;
+    set_all(&mut connect(&ring, 0)?, (0..KEYS).map(|number| (format!("key:{number}"), vec![b'x'; 100])))?;
     ensure!(guest(&ring, &["backup", "--to", &url, "--name", "one"])?.status.success());
-    let interrupt = |from: &str| {
-        let first = Follower::start_as(&other, &["restore", "--from", from])?;
-        first.wait("some keys", |said| said["keys"].as_u64() > Some(0)).map(drop)
-    };
-    let count = |to: &mut Connection| cmd("DBSIZE").query::<u64>(to);
-    interrupt(&url)?;
-    ensure!((1..KEYS).contains(&count(&mut to)?), "it was not interrupted");
-    let _: () = to.set("of a client", "x")?;
-    ensure!(guest(&other, &["restore", "--from", &url])?.status.success());
-    ensure!(to.exists("of a client")? && count(&mut to)? == KEYS + 1);
+    // On a busy machine, a restore may be complete before it is killed.
+    for _ in 0..TRIES_MAX {
+        let mut other = Ring::start(&["--nodes", "3"])?;
+        let mut to = connect(&other, 0)?;
+        let count = |to: &mut Connection| cmd("DBSIZE").query::<u64>(to);
+        if interrupt_restore(&other, &url)? == KEYS {
+            continue;
+        }
+        let _: () = to.set("of a client", "x")?;
+        ensure!(guest(&other, &["restore", "--from", &url])?.status.success());
+        ensure!(to.exists("of a client")? && count(&mut to)? == KEYS + 1);
 
-    // One that follows from then on, with clients kept out, says how far it is.
-    cmd("FLUSHALL").exec(&mut to)?;
-    interrupt(&format!("{url}/one"))?;
-    Follower::start(&other, &url)?.wait_for(&url, "one")?;
-    ensure!(count(&mut to)? == KEYS);
-    ring.stop()?;
-    other.stop()
+        // One that follows from then on, with clients kept out, says how far it is.
+        cmd("FLUSHALL").exec(&mut to)?;
+        if interrupt_restore(&other, &format!("{url}/one"))? == KEYS {
+            continue;
+        }
+        Follower::start(&other, &url)?.wait_for(&url, "one")?;
+        ensure!(count(&mut to)? == KEYS);
+        ring.stop()?;
+        return other.stop();
+    }
+    anyhow::bail!("in each of {TRIES_MAX} tries, a restore was complete before it was interrupted")
+}
+
+/// Kills a restore as soon as it has written keys. Returns how many the ring has then.
+fn interrupt_restore(ring: &Ring, from: &str) -> anyhow::Result<u64> {
+    let mut restore = Follower::start_as(ring, &["restore", "--from", from])?;
+    let until = Instant::now() + Duration::from_secs(60);
+    while restore.progress().unwrap_or_default()["keys"].as_u64() <= Some(0) {
+        if let Some(ended) = restore.program.try_wait()? {
+            ensure!(ended.success(), "the restore ended with {ended}");
+            break;
+        }
+        ensure!(Instant::now() < until, "the restore tells of no keys: {:?}", restore.progress());
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    drop(restore);
+    let keys = cmd("DBSIZE").query(&mut connect(ring, 0)?)?;
+    ensure!(keys > 0, "the restore has written no keys");
+    Ok(keys)
 }
 
 /// The pod that has taken over is killed before it has said so, and the next one finds what clients have written since.
