@@ -18,10 +18,13 @@ use kube::runtime::events::{Event, EventType, Recorder, Reporter};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 const CHART: &str = include_str!("../../../charts/annulus/templates/rbac.yaml");
 const CLUSTERS: &str = "/apis/annulus.dev/v1alpha1";
+/// Time for an operator to do what it should not.
+const RUN_MIN: Duration = Duration::from_secs(2);
+const RUN_MAX: Duration = Duration::from_secs(60);
 
 fn cluster(spec: Value) -> KeyValueCluster {
     serde_json::from_value(json!({
@@ -79,15 +82,28 @@ async fn operate(server: &ApiServer) {
     });
     let list = json!({"kind": "List", "apiVersion": "v1", "metadata": {"resourceVersion": "1"}, "items": [user]});
     server.insert(&format!("{CLUSTERS}/keyvalueusers"), list);
-    run(server).await;
+    // Only a running operator uses these.
+    let mut awaited = granted();
+    awaited.retain(|(resource, verb)| *verb == "watch" || resource == "secrets" || resource.ends_with("/status"));
+    run(server, |_| server.rights_used().is_superset(&awaited)).await;
 }
 
-/// Runs an operator for a while; returns what it has counted.
-async fn run(server: &ApiServer) -> String {
+/// Runs an operator for a while, and on a busy machine until it has done enough. `is_enough` is given what it has counted, which is
+/// also returned.
+async fn run(server: &ApiServer, is_enough: impl Fn(&str) -> bool) -> String {
     let (timeout, metrics) = (Duration::from_millis(100), Arc::new(Metrics::default()));
     let mut operator = Operator::new(server.client(), timeout, defaults(), metrics.clone());
     operator.beat = Duration::from_millis(20);
-    Arc::new(operator).run(tokio::time::sleep(Duration::from_secs(2))).await;
+    let (stop_tx, stop_rx) = tokio::sync::oneshot::channel::<()>();
+    let wait = async {
+        let began = Instant::now();
+        tokio::time::sleep(RUN_MIN).await;
+        while !is_enough(&metrics.text().unwrap()) && began.elapsed() < RUN_MAX {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        drop(stop_tx);
+    };
+    tokio::join!(Arc::new(operator).run(async { _ = stop_rx.await }), wait);
     metrics.text().unwrap()
 }
 
@@ -100,13 +116,14 @@ async fn rounds_that_cannot_read_the_cluster_count_as_failed() {
     });
     server.insert(&format!("{CLUSTERS}/keyvalueclusters"), list);
     server.insert(&format!("{CLUSTERS}/namespaces/default/keyvalueclusters/demo"), json!("no object"));
-    let counted = run(&server).await;
-    let count = |name: &str| {
+    let count = |counted: &str, name: &str| {
         let name = format!("annulus_operator_{name}_total{{namespace=\"default\",name=\"demo\"}} ");
         counted.lines().find_map(|line| line.strip_prefix(&name)?.parse::<u64>().ok())
     };
-    assert!(count("reconciles").is_some_and(|rounds| rounds > 0), "{counted}");
-    assert_eq!(count("reconciles"), count("reconcile_errors"));
+    let has_rounds = |counted: &str| count(counted, "reconciles").is_some_and(|rounds| rounds > 0);
+    let counted = run(&server, has_rounds).await;
+    assert!(has_rounds(&counted), "{counted}");
+    assert_eq!(count(&counted, "reconciles"), count(&counted, "reconcile_errors"));
 }
 
 /// While each round has something else to do, as in a rebalance, other objects are not written again.
@@ -115,15 +132,15 @@ async fn the_schedule_of_backups_is_not_written_in_each_round() {
     let server = ApiServer::default();
     let backup = json!({"to": "s3://backups/demo", "schedule": "0 3 * * *"});
     serve(&server, &cluster(json!({"backup": backup})));
-    run(&server).await;
+    let writes = |end: &str| server.writes().iter().filter(|(_, path, _)| path.ends_with(end)).count();
+    run(&server, |_| writes("/cronjobs/demo-backup") > 0).await;
     // Labelled in each round, since the list stays as it is.
     let node = json!({"name": "node", "args": ["--cluster", UID]});
     let pods = json!([{"metadata": {"name": "astray", "uid": "7"}, "spec": {"containers": [node]}}]);
     let list = json!({"kind": "List", "apiVersion": "v1", "metadata": {"resourceVersion": "1"}, "items": pods});
     server.insert("/api/v1/namespaces/default/pods", list);
-    let writes = |end: &str| server.writes().iter().filter(|(_, path, _)| path.ends_with(end)).count();
     let before = writes("/cronjobs/demo-backup");
-    run(&server).await;
+    run(&server, |_| writes("/pods/astray") > 1 && writes("/cronjobs/demo-backup") > before).await;
     assert!(writes("/pods/astray") > 1, "there were no rounds");
     assert_eq!(writes("/cronjobs/demo-backup"), before + 1, "by another operator, once");
 }
