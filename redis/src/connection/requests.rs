@@ -104,7 +104,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
             touched: Touched::Nothing,
             outcome: None,
         });
-        if prepared.is_err() || spec.group == "transactions" || changes(spec.id) {
+        if prepared.is_err() || spec.group == "transactions" || spec.id == Id::Client || changes(spec.id) {
             *self.client.choices.lock() = self.session.choices();
         }
         prepared.map_err(|reply| self.queue_reply(Some(reply))).ok()

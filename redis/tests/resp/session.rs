@@ -1,6 +1,6 @@
 //! What a connection has agreed and begun: what is sent behind something finds that done, and nothing that was given up.
 
-use crate::memory::{connect, exchange};
+use crate::memory::{connect, exchange, patient};
 use annulus_redis::config::{CrossSlotTransactions, Limits, RedisSettings};
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
@@ -120,4 +120,7 @@ async fn who_keeps_copies_of_any_key_is_answered_once_the_store_knows() {
     served.store.delay_ms.store(50, SeqCst);
     exchange(&mut connection, b"CLIENT TRACKING ON BCAST\r\n", "+OK\r\n").await;
     assert_eq!(served.store.announcements.load(SeqCst), 1);
+    let mut other = patient(&redis::Client::open(format!("redis://{}", served.address)).unwrap()).await;
+    let clients: String = redis::cmd("CLIENT").arg("LIST").query_async(&mut other).await.unwrap();
+    assert!(clients.contains("flags=tB"), "{clients}");
 }
