@@ -87,6 +87,9 @@ pub(crate) struct Transfer {
     /// The timestamp of what the new key held then; zero: nothing.
     #[prost(fixed64, tag = "7")]
     pub(crate) target_written: u64,
+    /// Whether that was a value. Else it may be removed without anybody writing the key.
+    #[prost(bool, tag = "8")]
+    pub(crate) was_target_there: bool,
 }
 
 /// A step of a transfer.

@@ -29,6 +29,7 @@ use crate::protocol::error::CommandError;
 use crate::protocol::reply::{Protocol, Reply};
 use crate::store::{KeyValue, RequestError};
 use bytes::Bytes;
+use dynamo::hlc::Hlc;
 use dynamo::object::Object;
 use dynamo::token::{SLOTS, slot};
 use prost::Message;
@@ -270,7 +271,9 @@ pub(super) fn run(store: &SnapshotStore, transfer: &Transfer) -> Result<Reply, C
             }
             let written = block_on(target.0.read(target.1))?.object().max_timestamp().unwrap_or_default();
             let is_late = store.now_ms() > transfer.begun_ms + LATE_MS;
-            let is_overtaken = moved.takes_a_name() && is_late && written.0 != transfer.target_written;
+            let is_deleted = transfer.was_target_there && written == Hlc::default();
+            let is_overtaken =
+                moved.takes_a_name() && is_late && (written.0 > transfer.target_written || is_deleted);
             let put = || {
                 let put = store.all_or_nothing(|| block_on(moved.carry((&hidden, &content), target)))?;
                 note_events(store, transfer).map(|()| put)
@@ -344,7 +347,6 @@ mod tests {
     use crate::transaction::across_slots::ByKey;
     use crate::transaction::messages::{Answer, Command, Placed};
     use crate::transaction::program::Runner;
-    use dynamo::hlc::Hlc;
     use dynamo::object::{Actor, By};
     use dynamo::ring::LEVEL_NOTES;
     use std::sync::Arc;

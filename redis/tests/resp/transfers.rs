@@ -210,21 +210,24 @@ async fn a_script_does_not_bring_back_a_collection_without_its_pages() {
 /// The clock of the node that was asked is set back while the name is on its way, as if another node with a slower one went on.
 #[tokio::test]
 async fn a_name_that_another_node_gives_undoes_no_write_whatever_its_clock_says() {
-    for (meanwhile, after) in
-        [(&["SET b later"][..], ["moved", "later"]), (&["DEL b"], ["moved", ""]), (&[], ["", "moved"])]
-    {
+    for (before, meanwhile, after) in [
+        ("SET b earlier", "SET b later", ["moved", "later"]),
+        ("SET b earlier", "DEL b", ["moved", ""]),
+        ("SET b earlier", "PING", ["", "moved"]),
+        ("DEL b", "PING", ["", "moved"]),
+    ] {
         let (served, mut connection) = served(LEVEL_NEWEST).await;
-        seen(&mut connection, &["SET a moved", "SET b earlier"]).await;
+        seen(&mut connection, &["SET a moved", "SET b first", before]).await;
         served.store.ahead_ms.store(50_000, SeqCst);
         served.store.read_only.lock().unwrap().insert(slot(b"b"));
         run(&mut connection, "RENAME a b").await.unwrap_err();
         served.store.read_only.lock().unwrap().clear();
         served.store.ahead_ms.store(0, SeqCst);
-        seen(&mut connection, meanwhile).await;
+        run(&mut connection, meanwhile).await.unwrap();
         served.store.collect();
         let across_slots = AcrossSlots::new(Arc::new(served.store.clone()));
         across_slots.end_transfer(&notes(&served.store)[0]).await.unwrap();
-        assert_eq!(seen(&mut connection, &["GET a", "GET b"]).await, after);
+        assert_eq!(seen(&mut connection, &["GET a", "GET b"]).await, after, "{before}, {meanwhile}");
     }
 }
 

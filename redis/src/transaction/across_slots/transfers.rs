@@ -37,11 +37,12 @@ impl AcrossSlots {
     ) -> Result<Answer, CommandError> {
         let target = objects.get(&transfer.moved()?.target());
         let Hlc(target_written) = target.and_then(Object::max_timestamp).unwrap_or_default();
+        let was_target_there = target.is_some_and(|target| target.visible(self.store.now_ms()).is_some());
         // It is never closed, so there always is a turn.
         let turn = self.transfers.clone().acquire_owned().await.ok();
         let (reply_tx, reply) = oneshot::channel();
         let this = self.clone();
-        let transfer = Transfer { begun_ms: self.store.now_ms(), target_written, ..transfer };
+        let transfer = Transfer { begun_ms: self.store.now_ms(), target_written, was_target_there, ..transfer };
         // A task of its own, which a client that gives up does not stop half way.
         tokio::spawn(async move {
             let moved = this.take_and_put(&transfer, protocol, consistency, objects).await;
