@@ -23,6 +23,8 @@ impl Coordinator {
             && list.len() <= 3
             && installed.me.is_some()
             && list.iter().find(is_reached) == installed.me.as_ref()
+            // Without room it takes no hints, and would miss their writes for good.
+            && self.parts.replica.committer().has_room()
     }
 
     fn is_up(&self, member: MemberIndex) -> bool {

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// It is seen after a moment.
-async fn fill(holder: &Holder) {
+pub(super) async fn fill(holder: &Holder) {
     holder.engine.memory.set_disk(DiskSpace { bytes_free: 64 << 20, bytes_total: 1 << 40 });
     while !holder.parts.replica.committer().is_disk_full() {
         tokio::time::sleep(Duration::from_millis(10)).await;

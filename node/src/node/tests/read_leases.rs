@@ -163,6 +163,18 @@ async fn there_are_no_leases_while_a_node_of_an_earlier_release_can_be_reached()
     assert_eq!(grant_lease(&holder, "key", 0).await, ReadLease::default());
 }
 
+/// It takes neither hints nor repairs, so it would go on to show what both others have replaced.
+#[tokio::test]
+async fn a_node_whose_disk_is_full_does_not_read_alone() {
+    let (holder, asked) = with_leases().await;
+    get_lease(&holder, holder.led_key(), &asked).await;
+    super::full::fill(&holder).await;
+    for _ in 0..50 {
+        assert!(!reads_alone(&holder, holder.led_key(), &asked).await);
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+}
+
 #[tokio::test]
 async fn writes_wait_for_no_reader_that_has_something_else() {
     let (holder, _) = with_leases().await;
