@@ -171,11 +171,13 @@ faults-short: ## The most telling of them
 	'$(CARGO_TARGET_DIR)/debug/annulus-faults' --short
 
 .PHONY: faults-planted
-faults-planted: ## Nodes with known bugs in them lose power and go back in time: what they lose is found
+faults-planted: ## Nodes with known bugs in them lose power, hang and go back in time: what they lose is found
 	$(FAULT_TOOLS)
 	$(BUILD) -q --bin annulus-faults
 	cargo build --locked -q -p annulus-node --features planted --target-dir '$(CARGO_TARGET_DIR)/planted'
 	'$(CARGO_TARGET_DIR)/debug/annulus-faults' power-loss-all --planted ack-before-sync \
+		--node '$(CARGO_TARGET_DIR)/planted/debug/annulus-node'
+	'$(CARGO_TARGET_DIR)/debug/annulus-faults' hang --planted until-ignored \
 		--node '$(CARGO_TARGET_DIR)/planted/debug/annulus-node'
 	'$(CARGO_TARGET_DIR)/debug/annulus-faults' dots-rolled-back --planted dot-reuse-after-volume-loss \
 		--node '$(CARGO_TARGET_DIR)/planted/debug/annulus-node'
