@@ -190,3 +190,8 @@ fn data_of_f66ac0f_is_whole() -> anyhow::Result<()> {
 fn data_of_192beb9_is_whole() -> anyhow::Result<()> {
     open("192beb9")
 }
+
+#[test]
+fn data_of_4ae61ed2_is_whole() -> anyhow::Result<()> {
+    open("4ae61ed2")
+}
