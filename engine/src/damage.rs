@@ -29,11 +29,20 @@ pub(super) fn failed(path: &Path) -> impl FnOnce(io::Error) -> Fault {
 }
 
 /// Whether an error means that a file is damaged or gone, and not that something else is in the way.
-pub(super) fn shows_damage(error: &io::Error) -> bool {
+fn shows_damage(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::NotFound | ErrorKind::UnexpectedEof | ErrorKind::InvalidData)
         || error
             .raw_os_error()
             .is_some_and(|number| matches!(Errno::from_raw(number), Errno::EIO | Errno::EUCLEAN | Errno::EBADMSG))
+}
+
+/// Whether an error of fjall means that its files are corrupt.
+pub(super) fn is_damage(error: &fjall::Error) -> bool {
+    match error {
+        fjall::Error::Io(error) | fjall::Error::Storage(fjall::LsmError::Io(error)) => shows_damage(error),
+        fjall::Error::Poisoned | fjall::Error::Locked | fjall::Error::KeyspaceDeleted => false,
+        _ => true,
+    }
 }
 
 /// What was damaged when the engine was last used.

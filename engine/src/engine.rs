@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use std::collections::BTreeMap;
-use std::ops::{Bound, ControlFlow};
+use std::ops::{Bound, ControlFlow, RangeInclusive};
 
 /// Longest key that an engine takes, in bytes. The journal of fjall writes the length of a key as 16 bits.
 pub const KEY_BYTES_MAX: usize = 65_535;
@@ -146,14 +146,51 @@ pub type See<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
 const VISIT_ITEMS: usize = 64;
 const VISIT_BYTES: usize = 64 << 10;
 
-/// Room on the disk.
+/// Space on the disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DiskSpace {
-    /// What is left for new writes: free bytes of the file system, less what the engine has yet to write of what it
-    /// already holds in memory.
+    /// Free bytes of the file system, less what the engine needs to flush its memtables and to compact.
     pub bytes_free: u64,
     /// Size of the file system.
     pub bytes_total: u64,
+}
+
+/// How an engine uses its disk, as of about a second ago.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DiskUsage {
+    /// Bytes of tables, including those that a compaction is writing or has replaced.
+    pub table_bytes: u64,
+    /// Bytes of journals.
+    pub journal_bytes: u64,
+    /// Estimate of the bytes of tables that deleted and overwritten entries take.
+    pub garbage_bytes: u64,
+    /// Free bytes that new writes must leave for compaction and deletions.
+    pub reserved_bytes: u64,
+    /// Number of complete shards. Zero: the data is in a single tree.
+    pub shards: u64,
+    /// Full compactions since the engine was opened.
+    pub full_compactions: u64,
+}
+
+/// The current entries of a keyspace, or of a part of it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Live {
+    /// Number of keys.
+    pub items: u64,
+    /// Bytes of their keys and values.
+    pub bytes: u64,
+}
+
+/// What a node knows and its engine needs in order to free disk space. Wrong figures cost time or space, never data.
+pub struct Advice<'a> {
+    /// The entries of [`Space::Data`] in a range of tokens. Ranges consist of whole hash slots.
+    pub data: &'a dyn Fn(RangeInclusive<u64>) -> Live,
+    /// The entries of [`Space::Hints`].
+    pub hints: Live,
+    /// The node refuses writes when [`Engine::disk`] reports fewer free bytes than this.
+    pub reserve_bytes: u64,
+    /// The store may be split into shards, which earlier releases cannot open.
+    pub may_split: bool,
 }
 
 /// Why an engine did not do what it was asked.
@@ -259,11 +296,27 @@ pub trait Engine: Send + Sync + 'static {
         1
     }
 
-    /// Room on the disk. Cheap enough to be asked before every commit.
+    /// Space for new writes. Cheap enough to call before every commit.
     ///
     /// # Errors
     /// [`EngineError::Disk`].
     fn disk(&self) -> Result<DiskSpace, EngineError>;
+
+    /// Space for deletions, which is at least that for new writes.
+    ///
+    /// # Errors
+    /// [`EngineError::Disk`].
+    fn disk_for_deletions(&self) -> Result<DiskSpace, EngineError> {
+        self.disk()
+    }
+
+    /// How the disk is used. Never blocks.
+    fn usage(&self) -> DiskUsage {
+        DiskUsage::default()
+    }
+
+    /// Informs the engine about its live data. To be called about once a second. Never blocks.
+    fn advise(&self, _advice: &Advice<'_>) {}
 
     /// Whether the engine takes commits, as far as it knows without trying. Never blocks.
     ///

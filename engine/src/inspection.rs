@@ -7,23 +7,25 @@
 
 use super::damage::{self, Fault, failed};
 use super::journal::{Rest, read_journal};
-use super::last_sync::Synced;
+use super::last_sync::{Synced, encode_numbers, read_numbers};
 use super::manifest::{self, Table};
 use super::needed_journal::NeededJournal;
 use crate::engine::Space;
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, ErrorKind, Read};
+use std::io::{self, ErrorKind, Read, Write};
 use std::path::{Path, PathBuf};
 use xxhash_rust::xxh3::Xxh3;
 
 /// The file that fjall takes for a sign that a store was created before.
 const VERSION: &str = "version";
+/// The file with the IDs of the keyspaces of the shards.
+const SHARDS: &str = "shards";
 /// Keyspaces of a store of the first release: the engine's own, then those of [`Space`] in their order, but for the last.
 const KEYSPACES_MIN: usize = Space::ALL.len();
 /// fjall begins a new journal once one has more bytes than this.
-const SEALED_JOURNAL_BYTES_MIN: u64 = 64_000_000;
+pub(super) const SEALED_JOURNAL_BYTES_MIN: u64 = 64_000_000;
 const READ_BYTES: usize = 1 << 20;
 
 /// A last commit that was cut off. Nobody was promised what it held.
@@ -48,13 +50,23 @@ pub(super) fn inspect(directory: &Path) -> Result<Option<TornCommit>, Fault> {
     let version = directory.join(VERSION);
     fs::metadata(&version).map_err(failed(&version))?;
     let synced = Synced::read(directory);
-    let tables = inspect_keyspaces(&directory.join("keyspaces"), synced.is_some())?;
+    let shards = read_numbers(&directory.join(SHARDS)).unwrap_or_default();
+    let tables = inspect_keyspaces(&directory.join("keyspaces"), synced.is_some(), &shards)?;
     let torn = inspect_journals(directory, synced)?;
     if let Some(damage) = damage::noted(directory) {
         tracing::warn!(%damage, tables = tables.len(), "reading all tables, since stored data was damaged");
         read_tables(tables, &damage)?;
     }
     Ok(torn)
+}
+
+/// Makes the keyspaces of new shards durable, and records that every later start must find them.
+pub(super) fn require_keyspaces(directory: &Path, shards: impl Iterator<Item = u64>) -> io::Result<()> {
+    File::open(directory.join("keyspaces"))?.sync_all()?;
+    let mut file = File::create(directory.join(SHARDS))?;
+    file.write_all(&encode_numbers(&shards.collect::<Vec<_>>()))?;
+    file.sync_all()?;
+    File::open(directory)?.sync_all()
 }
 
 /// Numbers of the journals in a directory, the oldest first.
@@ -105,10 +117,11 @@ fn inspect_journals(directory: &Path, synced: Option<Synced>) -> Result<Option<T
     Ok(torn)
 }
 
-/// Reads the list of tables of each keyspace. `all`: there have to be all that there are today.
-fn inspect_keyspaces(directory: &Path, all: bool) -> Result<Vec<(PathBuf, Table)>, Fault> {
+/// Reads the list of tables of each keyspace. The shards must exist, and with `all`, so must every [`Space`].
+fn inspect_keyspaces(directory: &Path, all: bool, shards: &[u64]) -> Result<Vec<(PathBuf, Table)>, Fault> {
     let required = if all { KEYSPACES_MIN + 1 } else { KEYSPACES_MIN };
-    let required = (0..required).map(|number| directory.join(number.to_string()));
+    let required =
+        (0..required as u64).chain(shards.iter().copied()).map(|number| directory.join(number.to_string()));
     let others = keyspaces(directory)?;
     let mut tables = Vec::new();
     for keyspace in required.chain(others).collect::<BTreeSet<_>>() {

@@ -3,7 +3,6 @@
 //! A journal does not show that its end is missing, nor a directory that its newest journal is. So each commit is noted once
 //! it is on the disk. The note itself is not flushed: it costs little, and whatever of it survives was true before.
 
-use crate::engine::{Change, Space};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
@@ -26,23 +25,18 @@ pub(super) struct Synced {
 impl Synced {
     /// What was noted in the engine's directory. `None`: nothing that can be read, as in a store of an earlier release.
     pub(super) fn read(directory: &Path) -> Option<Self> {
-        let [journal, seqno] = read_numbers(&directory.join(FILE))?;
+        let [journal, seqno] = read_numbers(&directory.join(FILE))?.try_into().ok()?;
         Some(Self { journal, seqno })
     }
 }
 
 /// Reads numbers that were [written](encode_numbers) with a checksum.
-pub(super) fn read_numbers<const N: usize>(path: &Path) -> Option<[u64; N]> {
+pub(super) fn read_numbers(path: &Path) -> Option<Vec<u64>> {
     let bytes = fs::read(path).ok()?;
     let (numbers, checksum) = bytes.split_last_chunk()?;
-    if numbers.len() != N * 8 || u64::from_le_bytes(*checksum) != xxh3_64(numbers) {
-        return None;
-    }
-    let mut found = [0; N];
-    for (number, bytes) in found.iter_mut().zip(numbers.chunks_exact(8)) {
-        *number = u64::from_le_bytes(bytes.try_into().ok()?);
-    }
-    Some(found)
+    let (chunks, rest) = numbers.as_chunks();
+    let is_whole = rest.is_empty() && u64::from_le_bytes(*checksum) == xxh3_64(numbers);
+    is_whole.then(|| chunks.iter().copied().map(u64::from_le_bytes).collect())
 }
 
 /// Numbers with a checksum, as bytes.
@@ -52,10 +46,7 @@ pub(super) fn encode_numbers(numbers: &[u64]) -> Vec<u8> {
     bytes
 }
 
-/// For each keyspace, a sequence number that its last commit has or exceeds.
-pub(super) type LastCommits = [Option<u64>; Space::ALL.len()];
-
-/// Notes commits.
+/// Records commits.
 #[derive(Debug)]
 pub(super) struct LastSync {
     directory: PathBuf,
@@ -63,8 +54,8 @@ pub(super) struct LastSync {
     file: Option<File>,
     /// The newest journal, as far as is known.
     journal: AtomicU64,
-    /// By journal, as far as is known.
-    commits: Mutex<BTreeMap<u64, LastCommits>>,
+    /// By journal and keyspace ID, a lower bound of the sequence number of the last commit to the active memtable.
+    commits: Mutex<BTreeMap<(u64, u64), u64>>,
 }
 
 impl LastSync {
@@ -79,16 +70,22 @@ impl LastSync {
         self.journal.load(Ordering::Acquire)
     }
 
-    /// The last commits in the oldest journal. `None`: they were made before this start.
-    pub(super) fn of_oldest(&self, journal: u64) -> Option<LastCommits> {
+    /// The last commit in the oldest journal that is known to be in the active memtable of a keyspace.
+    pub(super) fn unflushed(&self, oldest_journal: u64, keyspace: u64) -> Option<u64> {
         let mut commits = self.commits.lock();
-        commits.retain(|number, _| *number >= journal);
-        commits.get(&journal).copied()
+        commits.retain(|(journal, _), _| *journal >= oldest_journal);
+        commits.get(&(oldest_journal, keyspace)).copied()
     }
 
-    /// Notes that a commit is on the disk. `journal`: what [`journal`](Self::journal) said before it; `seqno`: the engine's next
-    /// sequence number at that time.
-    pub(super) fn note(&self, journal: u64, seqno: u64, changes: &[Change]) {
+    /// Forgets the commits to a keyspace before its memtable is flushed. Its tables cannot prove the flush: compaction may drop every
+    /// entry that was flushed.
+    pub(super) fn forget(&self, keyspace: u64) {
+        self.commits.lock().retain(|(_, id), _| *id != keyspace);
+    }
+
+    /// Records that a commit to these keyspaces is durable. `journal` is the result of [`journal`](Self::journal) before the commit, and
+    /// `seqno` the next sequence number at that time.
+    pub(super) fn record(&self, journal: u64, seqno: u64, keyspaces: impl IntoIterator<Item = u64>) {
         // The engine makes the next journal before it writes to it. If there is one, the commit may be in either.
         if self.directory.join(format!("{}.jnl", journal + 1)).exists() {
             self.journal.fetch_max(journal + 1, Ordering::AcqRel);
@@ -97,9 +94,7 @@ impl LastSync {
         if let Some(file) = &self.file {
             let _ = file.write_all_at(&encode_numbers(&[journal, seqno]), 0);
         }
-        let mut commits = self.commits.lock();
-        let last = commits.entry(journal).or_default();
-        changes.iter().for_each(|change| last[change.space() as usize] = Some(seqno));
+        self.commits.lock().extend(keyspaces.into_iter().map(|keyspace| ((journal, keyspace), seqno)));
     }
 }
 
@@ -114,17 +109,18 @@ mod tests {
         assert_eq!(noted(), None);
         let last_sync = LastSync::open(place.path(), 3);
         assert_eq!(noted(), None);
-        let changes = [Change::Remove { space: Space::Hints, key: bytes::Bytes::new() }];
-        last_sync.note(last_sync.journal(), 70, &changes);
+        last_sync.record(last_sync.journal(), 70, [2]);
         assert_eq!(noted(), Some(Synced { journal: 3, seqno: 70 }));
         fs::write(place.path().join("4.jnl"), "").unwrap();
-        last_sync.note(last_sync.journal(), 80, &changes);
+        last_sync.record(last_sync.journal(), 80, [2]);
         assert_eq!(noted(), Some(Synced { journal: 3, seqno: 70 }));
-        last_sync.note(last_sync.journal(), 90, &changes);
+        last_sync.record(last_sync.journal(), 90, [2]);
         assert_eq!(noted(), Some(Synced { journal: 4, seqno: 90 }));
-        assert_eq!(last_sync.of_oldest(3), Some([None, Some(70), None, None]));
-        assert_eq!(last_sync.of_oldest(4), Some([None, Some(90), None, None]));
-        assert_eq!(last_sync.of_oldest(3), None, "it was deleted");
+        assert_eq!([1, 2].map(|keyspace| last_sync.unflushed(3, keyspace)), [None, Some(70)]);
+        assert_eq!([1, 2].map(|keyspace| last_sync.unflushed(4, keyspace)), [None, Some(90)]);
+        assert_eq!(last_sync.unflushed(3, 2), None, "the journal was deleted");
+        last_sync.forget(2);
+        assert_eq!(last_sync.unflushed(4, 2), None, "the memtable was flushed");
         let mut bytes = fs::read(place.path().join(FILE)).unwrap();
         bytes[9] ^= 1;
         fs::write(place.path().join(FILE), bytes).unwrap();

@@ -1,23 +1,43 @@
-//! fjall 3.1 behind a narrow trait, and what guards its files. `journal` and `manifest` read their formats, so compare these first when
-//! the engine gets a new version.
+//! The storage engine of a node: fjall 3.1 behind the trait [`Engine`]. [`FjallEngine`] stores data on a disk, and [`MemoryEngine`]
+//! serves tests and the simulation.
 //!
-//! [`Engine`] is the seam: [`FjallEngine`] keeps its data on a disk, [`MemoryEngine`] for simulation.
+//! | modules | job |
+//! |---|---|
+//! | `open`, `store`, `tree`, `layout` | the trees of a store, and which of them has a key |
+//! | `maintenance`, `compaction`, `split`, `lifecycle` | background threads |
+//! | `accounting`, `reclaim`, `room` | dividing and freeing disk space |
+//! | `inspection`, `journal`, `manifest`, `last_sync`, `needed_journal`, `damage` | detecting corruption and missing files |
+//!
+//! The versions of fjall and lsm-tree are pinned: `journal`, `manifest` and `tree` parse their files, and the background threads call
+//! functions outside their documented interface. Review those first when upgrading.
 
+mod accounting;
+mod compaction;
 mod damage;
 mod engine;
 mod fjall_engine;
 mod inspection;
 mod journal;
 mod last_sync;
+mod layout;
+mod lifecycle;
+mod maintenance;
 mod manifest;
 mod memory_engine;
 mod needed_journal;
+mod open;
+mod reclaim;
 mod room;
-mod watch;
+mod split;
+mod store;
+#[cfg(test)]
+mod tests;
+mod tree;
 
 pub use damage::now_ms;
 pub use engine::{
-    Change, DiskSpace, Engine, EngineError, Frozen, KEY_BYTES_MAX, Page, ScanRange, Space, check_keys,
+    Advice, Change, DiskSpace, DiskUsage, Engine, EngineError, Frozen, KEY_BYTES_MAX, Live, Page, ScanRange,
+    Space, check_keys,
 };
-pub use fjall_engine::{FjallEngine, FjallOptions};
+pub use fjall_engine::{BeforeSplit, FjallEngine, FjallOptions};
 pub use memory_engine::{MemoryEngine, Scanned, Spaces};

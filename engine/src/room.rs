@@ -1,13 +1,13 @@
-//! Keeps the engine's background work from filling the disk.
+//! How much disk space compaction needs, and a guard that keeps it from filling the disk.
 //!
-//! The engine writes the result of a merge of tables before it deletes what went into it. A merge that meets a full disk breaks
-//! the engine, and each start begins it anew. So the room that one merge needs is no room for new data; while there is little
-//! more than that, merges go on one at a time; and a store that lacks it is opened without background work, to be read.
+//! A compaction writes its output before it deletes its input. fjall starts compactions when it opens a store, and cannot continue after
+//! one has met a full disk. A store without space for them is therefore opened read-only.
 
-use super::damage::{Fault, failed};
-use super::inspection::keyspaces;
-use super::manifest;
-use fjall::LsmError;
+use crate::damage::{Fault, failed};
+use crate::engine::DiskSpace;
+use crate::inspection::keyspaces;
+use crate::lifecycle::Lifecycle;
+use crate::manifest;
 use fjall::compaction::filter::{
     CompactionFilter, CompactionFilterResult, Context, Factory, ItemAccessor, Verdict,
 };
@@ -17,70 +17,82 @@ use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-/// Left by merges for everything else: tables in memory that are written out, journals, small records.
+/// Space that a compaction leaves for flushes, journals and small records.
 pub(super) const KEPT_FREE_BYTES: u64 = 16 << 20;
-/// Tables of a level below the first that are merged at a time. The engine merges up to 50: in a model of its choice, with 1,200 tables
-/// and evenly spread keys, 6 % of the merges took more than 12, and up to 31. With room for all of them, stores would be read-only that
-/// take writes today. Such merges find room in the third of the disk that people are told to keep free.
+/// Tables below level 0 that a leveled compaction is expected to merge. fjall merges up to 50: in a model of its choices, with 1,200
+/// tables and evenly spread keys, 6 % of the compactions took more than 12, and up to 31. Reserving space for those would make stores
+/// of earlier releases read-only. In a sharded store they fit into the space that is reserved for the largest shard.
 const MERGED_TABLES_MAX: u64 = 12;
-/// A merge looks for room whenever it has seen so many bytes more.
-const LOOK_INTERVAL_BYTES: usize = 1 << 20;
+/// A compaction checks the disk each time it has processed this many bytes.
+const CHECK_INTERVAL_BYTES: usize = 1 << 20;
+/// How long a compaction may delay closing the store.
+const CLOSING_TIMEOUT: Duration = Duration::from_secs(2);
 const SPARE_BYTES: i64 = 2 << 20;
-const TURN_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Room that the tables of a store take beside what they hold.
+/// Space requirements of a store that is not open yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct TableRoom {
-    /// Bytes that the largest merge to be expected writes before it frees any.
-    pub(super) merge_bytes: u64,
-    /// Bytes of tables that were never completed. The engine deletes them when it opens.
+    /// Bytes that the largest expected leveled compaction writes before it frees any.
+    pub(super) compaction_bytes: u64,
+    /// Bytes of tables that are in no version. fjall deletes them when it opens the store.
     pub(super) orphan_bytes: u64,
 }
 
 impl TableRoom {
-    /// Looks at the files in the engine's directory.
+    /// Measures the files in the engine's directory.
     pub(super) fn of(directory: &Path) -> Result<Self, Fault> {
         let mut room = Self::default();
         for keyspace in keyspaces(&directory.join("keyspaces"))? {
             let tables = manifest::read_tables(&keyspace)?;
             let levels: HashMap<u64, u8> = tables.into_iter().map(|table| (table.id, table.level)).collect();
-            let mut bytes_of_levels = [0; u8::MAX as usize + 1];
-            let mut largest = 0;
-            let folder = keyspace.join("tables");
+            let (folder, mut current) = (keyspace.join("tables"), Vec::new());
             for file in fs::read_dir(&folder).map_err(failed(&folder))?.flatten() {
-                // It may be gone by now.
                 let bytes = file.metadata().map_or(0, |metadata| metadata.len());
                 let id = file.file_name().to_str().and_then(|name| name.parse().ok());
                 match id.and_then(|id: u64| levels.get(&id)) {
-                    Some(&level) => {
-                        bytes_of_levels[usize::from(level)] += bytes;
-                        largest = if level == 0 { largest } else { largest.max(bytes) };
-                    }
+                    Some(&level) => current.push((level, bytes)),
                     None => room.orphan_bytes += bytes,
                 }
             }
-            room.merge_bytes = room.merge_bytes.max(merge_bytes(&bytes_of_levels, largest));
+            room.compaction_bytes = room.compaction_bytes.max(leveled_bytes(current));
         }
         Ok(room)
     }
 }
 
-/// The first level is merged as a whole, with some tables of the next that is not empty; of others, some tables are.
-fn merge_bytes(bytes_of_levels: &[u64], largest_table: u64) -> u64 {
-    let (first, below) = bytes_of_levels.split_first().map_or((0, &[][..]), |(first, below)| (*first, below));
-    first + below.iter().sum::<u64>().min(MERGED_TABLES_MAX * largest_table)
+/// Bytes that the largest expected leveled compaction of a tree writes, from the level and size of each table: all of level 0, and some
+/// tables of the other levels.
+pub(super) fn leveled_bytes(tables: impl IntoIterator<Item = (u8, u64)>) -> u64 {
+    let (mut level_0, mut others, mut largest) = (0, 0, 0);
+    for (level, bytes) in tables {
+        if level == 0 {
+            level_0 += bytes;
+        } else {
+            others += bytes;
+            largest = bytes.max(largest);
+        }
+    }
+    level_0 + others.min(MERGED_TABLES_MAX * largest)
 }
 
-/// Bytes that the file system has left.
-pub(super) fn free_bytes(directory: &Path) -> io::Result<u64> {
+/// Free and total bytes of the file system.
+pub(super) fn disk_space(directory: &Path) -> io::Result<DiskSpace> {
     let stat = nix::sys::statvfs::statvfs(directory)?;
-    Ok(stat.blocks_available() * stat.fragment_size())
+    let fragment_bytes = stat.fragment_size();
+    Ok(DiskSpace {
+        bytes_free: stat.blocks_available() * fragment_bytes,
+        bytes_total: stat.blocks() * fragment_bytes,
+    })
 }
 
-/// Holds a little room as long as there is enough, and gives it up for the small records that each start writes.
+/// Free bytes of the file system.
+pub(super) fn free_bytes(directory: &Path) -> io::Result<u64> {
+    Ok(disk_space(directory)?.bytes_free)
+}
+
+/// Keeps a small file while the disk has enough space, and deletes it otherwise: each start writes a few small records.
 pub(super) fn keep_spare_room(directory: &Path, enough: bool) {
     let path = directory.join("spare");
     let kept = if !enough {
@@ -93,114 +105,54 @@ pub(super) fn keep_spare_room(directory: &Path, enough: bool) {
     };
     if let Err(error) = kept.or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) })
     {
-        tracing::warn!(%error, "cannot hold spare room on the disk");
+        tracing::warn!(%error, "cannot reserve spare space on the disk");
     }
 }
 
-/// What merges have to know of each other and of the disk.
-#[derive(Debug)]
-pub(super) struct MergeRoom {
+/// A compaction filter that keeps every entry. It aborts the compaction before the disk is full, and when the store is closed.
+#[derive(Clone)]
+pub(super) struct CompactionGuard {
     directory: PathBuf,
-    merge_bytes: AtomicU64,
-    /// Bytes in memory that have yet to be written out as tables.
-    owed_bytes: AtomicU64,
-    merges: AtomicU64,
-    /// The merge that goes on while there is not room for several; 0: none.
-    turn: AtomicU64,
-    closing: AtomicBool,
+    lifecycle: Arc<Lifecycle>,
+    unchecked_bytes: usize,
 }
 
-impl MergeRoom {
-    pub(super) fn new(directory: &Path, merge_bytes: u64) -> Arc<Self> {
-        Arc::new(Self {
-            directory: directory.to_owned(),
-            merge_bytes: AtomicU64::new(merge_bytes),
-            owed_bytes: AtomicU64::new(0),
-            merges: AtomicU64::new(0),
-            turn: AtomicU64::new(0),
-            closing: AtomicBool::new(false),
-        })
+impl CompactionGuard {
+    pub(super) fn new(directory: &Path, lifecycle: Arc<Lifecycle>) -> Self {
+        Self { directory: directory.to_owned(), lifecycle, unchecked_bytes: 0 }
     }
 
-    pub(super) fn merge_bytes(&self) -> u64 {
-        self.merge_bytes.load(Ordering::Relaxed)
-    }
-
-    pub(super) fn set_merge_bytes(&self, bytes: u64) {
-        self.merge_bytes.store(bytes, Ordering::Relaxed);
-    }
-
-    pub(super) fn owed_bytes(&self) -> u64 {
-        self.owed_bytes.load(Ordering::Relaxed)
-    }
-
-    pub(super) fn set_owed_bytes(&self, bytes: u64) {
-        self.owed_bytes.store(bytes, Ordering::Relaxed);
-    }
-
-    /// Ends merges that wait, for the engine to be closed.
-    pub(super) fn close(&self) {
-        self.closing.store(true, Ordering::Relaxed);
-    }
-
-    /// Returns once a merge may go on.
-    fn wait_for_turn(&self, merge: u64) -> io::Result<()> {
-        loop {
-            let left = free_bytes(&self.directory)?.saturating_sub(self.owed_bytes());
-            if left >= self.merge_bytes() + KEPT_FREE_BYTES {
-                return Ok(());
+    fn check(&self) -> io::Result<()> {
+        if self.lifecycle.closing_for().is_some_and(|elapsed| elapsed > CLOSING_TIMEOUT) {
+            return Err(io::Error::other("the storage engine is closing"));
+        }
+        match free_bytes(&self.directory)? {
+            free if free >= KEPT_FREE_BYTES / 2 => Ok(()),
+            free => {
+                Err(io::Error::new(ErrorKind::StorageFull, format!("only {free} bytes are free for compaction")))
             }
-            let turn = self.turn.compare_exchange(0, merge, Ordering::AcqRel, Ordering::Acquire);
-            if turn.is_ok() || turn == Err(merge) {
-                let lack = format!("{left} bytes free are too few to merge tables");
-                return if left < KEPT_FREE_BYTES {
-                    Err(io::Error::new(ErrorKind::StorageFull, lack))
-                } else {
-                    Ok(())
-                };
-            }
-            if self.closing.load(Ordering::Relaxed) {
-                return Err(io::Error::other("the storage engine is being closed"));
-            }
-            std::thread::sleep(TURN_INTERVAL);
         }
     }
 }
 
-/// Has the engine ask, in the midst of merges, whether there is room.
-pub(super) struct Merges(pub(super) Arc<MergeRoom>);
-
-struct Merge {
-    room: Arc<MergeRoom>,
-    number: u64,
-    seen_bytes: usize,
-}
-
-impl Factory for Merges {
+impl Factory for CompactionGuard {
     fn name(&self) -> &'static str {
         "room"
     }
 
     fn make_filter(&self, _: &Context) -> Box<dyn CompactionFilter> {
-        let number = self.0.merges.fetch_add(1, Ordering::Relaxed) + 1;
-        Box::new(Merge { room: self.0.clone(), number, seen_bytes: 0 })
+        Box::new(self.clone())
     }
 }
 
-impl CompactionFilter for Merge {
+impl CompactionFilter for CompactionGuard {
     fn filter_item(&mut self, item: ItemAccessor<'_>, _: &Context) -> CompactionFilterResult {
-        self.seen_bytes += item.key().len() + item.value()?.len();
-        if self.seen_bytes >= LOOK_INTERVAL_BYTES {
-            self.seen_bytes = 0;
-            self.room.wait_for_turn(self.number).map_err(LsmError::Io)?;
+        self.unchecked_bytes += item.key().len() + item.value()?.len();
+        if self.unchecked_bytes >= CHECK_INTERVAL_BYTES {
+            self.unchecked_bytes = 0;
+            self.check()?;
         }
         Ok(Verdict::Keep)
-    }
-}
-
-impl Drop for Merge {
-    fn drop(&mut self) {
-        let _ = self.room.turn.compare_exchange(self.number, 0, Ordering::AcqRel, Ordering::Acquire);
     }
 }
 
@@ -209,31 +161,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_merge_takes_the_first_level_and_a_dozen_tables() {
-        assert_eq!(merge_bytes(&[0; 7], 0), 0);
-        assert_eq!(merge_bytes(&[30, 0, 0, 0, 0, 0, 50], 10), 80);
-        assert_eq!(merge_bytes(&[30, 0, 40, 400, 4000], 10), 150);
-        assert_eq!(merge_bytes(&[0, 0, 0, 0, 0, 0, 70], 10), 70);
-    }
-
-    #[test]
-    fn where_there_is_little_room_merges_take_turns() {
-        let place = tempfile::tempdir().unwrap();
-        let room = MergeRoom::new(place.path(), 0);
-        room.wait_for_turn(1).unwrap();
-        room.wait_for_turn(2).unwrap();
-        // More than any disk has.
-        room.set_merge_bytes(1 << 60);
-        room.wait_for_turn(1).unwrap();
-        let (other, waiting) = (room.clone(), std::sync::mpsc::channel());
-        let thread = std::thread::spawn(move || waiting.0.send(other.wait_for_turn(2).is_ok()));
-        assert!(waiting.1.recv_timeout(Duration::from_millis(100)).is_err(), "two at a time");
-        drop(Merge { room: room.clone(), number: 1, seen_bytes: 0 });
-        assert!(waiting.1.recv_timeout(Duration::from_secs(10)).unwrap());
-        thread.join().unwrap().unwrap();
-        room.set_owed_bytes(u64::MAX);
-        assert_eq!(room.wait_for_turn(2).unwrap_err().kind(), ErrorKind::StorageFull);
-        room.close();
-        assert!(room.wait_for_turn(3).is_err());
+    fn a_leveled_compaction_takes_level_0_and_a_dozen_tables() {
+        let tree = |level_0: usize, others: usize| [vec![(0, 15); level_0], vec![(6, 10); others]].concat();
+        assert_eq!(leveled_bytes(tree(0, 0)), 0);
+        assert_eq!(leveled_bytes(tree(2, 5)), 80);
+        assert_eq!(leveled_bytes(tree(2, 444)), 150);
+        assert_eq!(leveled_bytes(tree(0, 7)), 70);
     }
 }

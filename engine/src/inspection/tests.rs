@@ -149,7 +149,7 @@ fn a_damaged_table_is_an_error_when_it_is_read_and_reported_from_then_on() {
     let place = tempfile::tempdir().unwrap();
     let directory = store(place.path());
     let engine = open(&directory).unwrap();
-    engine.write_out(Space::Data);
+    assert!(engine.store().flush(engine.store().space(Space::Data)).unwrap());
     drop(engine);
     let tables = directory.join("keyspaces/1/tables");
     let table = fs::read_dir(&tables).unwrap().next().unwrap().unwrap().path();

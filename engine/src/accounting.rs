@@ -1,0 +1,148 @@
+//! Divides the free space of the disk among writes, deletions and compaction, and proposes the next full compaction.
+//!
+//! Writes stop first. They leave space to compact the largest shard, and a quarter of that for deletions. Deletions leave only the space
+//! for compactions that are possible now, so they are refused only while a compaction is about to free space.
+
+use crate::compaction::Compactions;
+use crate::engine::{DiskSpace, DiskUsage, EngineError, Live};
+use crate::reclaim::{self, Candidate, FreeSpace};
+use crate::room::{KEPT_FREE_BYTES, disk_space};
+use crate::store::Store;
+use crate::tree::Tree;
+use parking_lot::Mutex;
+use std::collections::HashMap;
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Instant;
+
+/// Writes leave one part in this many of the compaction reserve for deletions, in addition to the node's own reserve.
+const DELETIONS_DIVISOR: u64 = 4;
+
+/// The disk accounting of a store.
+#[derive(Default)]
+pub(super) struct Accounting {
+    latest: Mutex<Measurement>,
+    /// Free bytes below which the node refuses writes.
+    pub(super) node_reserve_bytes: AtomicU64,
+    history: Mutex<HashMap<u64, History>>,
+}
+
+/// The state of the disk at one moment.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Measurement {
+    pub(super) usage: DiskUsage,
+    /// Bytes that clients may write before the node refuses them.
+    pub(super) writable_bytes: u64,
+    free_for_writes: u64,
+    free_for_deletions: u64,
+    /// The store's committed bytes at that moment.
+    committed_bytes: u64,
+}
+
+/// What earlier measurements found in a tree.
+#[derive(Default)]
+struct History {
+    wasteful_since: Option<Instant>,
+    /// The garbage estimate, and the tree's version and live data that it is based on.
+    estimate: Option<((u64, Option<Live>), u64)>,
+}
+
+impl Accounting {
+    pub(super) fn latest(&self) -> Measurement {
+        *self.latest.lock()
+    }
+
+    pub(super) fn space_for_writes(&self, store: &Store) -> Result<DiskSpace, EngineError> {
+        self.space(store, |measured| measured.free_for_writes)
+    }
+
+    pub(super) fn space_for_deletions(&self, store: &Store) -> Result<DiskSpace, EngineError> {
+        self.space(store, |measured| measured.free_for_deletions)
+    }
+
+    /// Brings a measured figure up to date. Committed bytes count twice, for the journal and for a table, and other programs may have
+    /// filled the disk.
+    fn space(&self, store: &Store, figure: impl Fn(&Measurement) -> u64) -> Result<DiskSpace, EngineError> {
+        let disk = disk_space(&store.directory).map_err(|error| EngineError::Disk(error.to_string()))?;
+        let measured = self.latest();
+        let committed_bytes = store.committed_bytes.load(Relaxed).saturating_sub(measured.committed_bytes);
+        let bytes_free = figure(&measured).saturating_sub(2 * committed_bytes);
+        Ok(DiskSpace {
+            bytes_free: bytes_free.min(disk.bytes_free.saturating_sub(store.memtable_bytes())),
+            ..disk
+        })
+    }
+
+    /// Measures the store and its disk, and proposes the next full compaction.
+    pub(super) fn measure(&self, store: &Store, compactions: &Compactions) -> Result<(), fjall::Error> {
+        let committed_bytes = store.committed_bytes.load(Relaxed);
+        let candidates = self.candidates(store)?;
+        let changing =
+            store.managed_trees().filter(|tree| compactions.is_compacting(tree) || tree.has_old_versions());
+        // These files occupy space that is reserved for compaction, and must not be subtracted twice.
+        let transient_bytes: u64 = changing.map(Tree::transient_bytes).sum();
+        let disk = disk_space(&store.directory)?;
+        let available_bytes = disk.bytes_free.saturating_sub(store.memtable_bytes());
+        let free_besides =
+            |reserved: u64| available_bytes.saturating_sub(reserved.saturating_sub(transient_bytes));
+
+        let leveled_bytes = store.trees().map(Tree::leveled_compaction_bytes).max().unwrap_or(0) + KEPT_FREE_BYTES;
+        let shards = store.trees().filter(|tree| tree.is_shard());
+        let shard_bytes = shards.map(|tree| tree.keyspace.disk_space()).max().unwrap_or(0);
+        let reserved_bytes = leveled_bytes.max(shard_bytes + KEPT_FREE_BYTES);
+        let (claimed_bytes, deletion_bytes) = (compactions.claimed_bytes(), shard_bytes / DELETIONS_DIVISOR);
+        let free_for_writes = free_besides(reserved_bytes.max(claimed_bytes)).saturating_sub(deletion_bytes);
+        let writable_bytes = free_for_writes.saturating_sub(self.node_reserve_bytes.load(Relaxed));
+        let next = reclaim::choose(&candidates, FreeSpace { available_bytes, reserved_bytes, writable_bytes });
+        let free_for_deletions =
+            free_besides(leveled_bytes.max(claimed_bytes).max(next.map_or(0, |next| next.needed_bytes)));
+
+        let usage = DiskUsage {
+            table_bytes: store.trees().map(|tree| tree.keyspace.disk_space()).sum::<u64>() + transient_bytes,
+            journal_bytes: journal_bytes(store),
+            garbage_bytes: candidates.iter().map(|tree| tree.garbage_bytes).sum(),
+            reserved_bytes: reserved_bytes + deletion_bytes,
+            shards: store.view().boundary.complete_shards() as u64,
+            full_compactions: compactions.full_compactions.load(Relaxed),
+        };
+        let free_for_deletions = free_for_deletions.max(free_for_writes);
+        *self.latest.lock() =
+            Measurement { usage, writable_bytes, free_for_writes, free_for_deletions, committed_bytes };
+        compactions.propose(next);
+        if next.is_some() {
+            store.lifecycle.wake_compactors();
+        }
+        Ok(())
+    }
+
+    fn candidates(&self, store: &Store) -> Result<Vec<Candidate>, fjall::Error> {
+        let mut history = self.history.lock();
+        let candidate = |tree: &Tree| {
+            let History { wasteful_since, estimate } = history.entry(tree.id()).or_default();
+            let basis = (tree.version(), *tree.live.lock());
+            let garbage_bytes = match *estimate {
+                Some((known, bytes)) if known == basis => bytes,
+                _ => estimate.insert((basis, tree.garbage_bytes()?)).1,
+            };
+            let candidate = Candidate {
+                id: tree.id(),
+                disk_bytes: tree.keyspace.disk_space(),
+                garbage_bytes,
+                needed_bytes: tree.full_compaction_bytes() + KEPT_FREE_BYTES,
+                wasteful_for: wasteful_since.map(|since| since.elapsed()).unwrap_or_default(),
+                needs_rewrite: tree.needs_rewrite.load(Relaxed),
+            };
+            *wasteful_since = candidate.is_wasteful().then(|| wasteful_since.unwrap_or_else(Instant::now));
+            Ok(candidate)
+        };
+        store.managed_trees().map(candidate).collect()
+    }
+}
+
+/// Disk space allocated to journals. The newest one is a sparse file.
+fn journal_bytes(store: &Store) -> u64 {
+    let files = fs::read_dir(&store.directory).into_iter().flatten().flatten();
+    let journals = files.filter(|file| file.path().extension().is_some_and(|extension| extension == "jnl"));
+    journals.filter_map(|file| Some(file.metadata().ok()?.blocks() * 512)).sum()
+}

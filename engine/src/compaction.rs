@@ -1,0 +1,186 @@
+//! The compaction threads. A compaction starts only when the disk has space for its output, and a tree has one at a time.
+//!
+//! fjall's own workers cannot do this: they compact until the disk is full, and a full compaction of one tree would block all of them.
+
+use crate::reclaim::Reclaim;
+use crate::room::{KEPT_FREE_BYTES, free_bytes};
+use crate::store::Store;
+use crate::tree::Tree;
+use fjall::AbstractTree;
+use parking_lot::Mutex;
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::thread;
+use std::time::{Duration, Instant};
+
+/// At most one of them runs a full compaction, so leveled compactions always continue.
+pub(super) const THREADS: usize = 2;
+/// Free space beyond its own need that a compaction requires while another one is running.
+const CONCURRENT_MARGIN_BYTES: u64 = 128 << 20;
+/// A tree with this many runs in level 0 takes precedence over a full compaction.
+const LEVEL_0_RUNS_PRESSING: usize = 12;
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+/// How often, and at which interval, a full compaction checks that older snapshots have closed before it is postponed.
+const SNAPSHOT_CHECKS: u32 = 10;
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const POSTPONED_FOR: Duration = Duration::from_secs(5);
+
+/// Schedules the compactions of a store.
+#[derive(Default)]
+pub(super) struct Compactions {
+    state: Mutex<State>,
+    /// A compaction has replaced tables since maintenance last cleared this flag.
+    pub(super) has_progressed: AtomicBool,
+    /// Number of full compactions completed.
+    pub(super) full_compactions: AtomicU64,
+}
+
+#[derive(Default)]
+struct State {
+    /// Disk space claimed by each running compaction, by tree.
+    claims: HashMap<u64, u64>,
+    /// The version of each tree at which leveled compaction last ran.
+    examined: HashMap<u64, u64>,
+    proposed: Option<Reclaim>,
+    is_reclaiming: bool,
+    /// No full compaction starts before the first of these times, and only an urgent one before the second.
+    not_before: Option<(Instant, Instant)>,
+}
+
+enum Job<'a> {
+    Leveled(&'a Tree),
+    Full(&'a Tree),
+}
+
+impl Compactions {
+    /// Replaces the full compaction to run next.
+    pub(super) fn propose(&self, reclaim: Option<Reclaim>) {
+        let mut state = self.state.lock();
+        state.proposed = reclaim.filter(|_| !state.is_reclaiming);
+    }
+
+    /// Disk space claimed by running compactions.
+    pub(super) fn claimed_bytes(&self) -> u64 {
+        self.state.lock().claims.values().sum()
+    }
+
+    pub(super) fn is_compacting(&self, tree: &Tree) -> bool {
+        self.state.lock().claims.contains_key(&tree.id())
+    }
+
+    /// The body of a compaction thread.
+    pub(super) fn run(&self, store: &Store) -> Result<(), fjall::Error> {
+        wait_for_recovery(store);
+        while store.lifecycle.is_running() {
+            let Some(job) = self.next_job(store)? else {
+                let delay = self.state.lock().reclaim_delay().filter(|delay| !delay.is_zero());
+                thread::park_timeout(delay.unwrap_or(IDLE_INTERVAL));
+                continue;
+            };
+            let (Job::Leveled(tree) | Job::Full(tree)) = job;
+            let version = tree.version();
+            match job {
+                Job::Leveled(_) => tree.compact_levels(store.watermark())?,
+                Job::Full(_) => self.reclaim(store, tree)?,
+            }
+            self.state.lock().claims.remove(&tree.id());
+            if tree.version() != version {
+                self.has_progressed.store(true, Relaxed);
+                store.lifecycle.wake_maintenance();
+            }
+        }
+        Ok(())
+    }
+
+    /// Chooses a compaction and claims its disk space.
+    fn next_job<'a>(&self, store: &'a Store) -> Result<Option<Job<'a>>, fjall::Error> {
+        let available_bytes = free_bytes(&store.directory)?.saturating_sub(store.memtable_bytes());
+        let mut state = self.state.lock();
+        let claimed_bytes: u64 = state.claims.values().map(|bytes| bytes + CONCURRENT_MARGIN_BYTES).sum();
+        let can_start = |tree: &Tree, bytes: u64| {
+            !state.claims.contains_key(&tree.id()) && claimed_bytes + bytes <= available_bytes
+        };
+        let leveled = store
+            .managed_trees()
+            .filter(|tree| state.examined.get(&tree.id()) != Some(&tree.version()))
+            .map(|tree| {
+                (tree, tree.leveled_compaction_bytes() + KEPT_FREE_BYTES, tree.keyspace.tree.l0_run_count())
+            })
+            .filter(|(tree, bytes, _)| can_start(tree, *bytes))
+            .max_by_key(|(_, _, runs)| *runs);
+        let full = state.proposed.filter(|_| state.reclaim_delay() == Some(Duration::ZERO)).and_then(|reclaim| {
+            let tree = store.managed_trees().find(|tree| tree.id() == reclaim.id)?;
+            can_start(tree, reclaim.needed_bytes).then_some((tree, reclaim.needed_bytes))
+        });
+        let is_pressing = leveled.is_some_and(|(_, _, runs)| runs >= LEVEL_0_RUNS_PRESSING);
+        if let Some((tree, bytes)) = full.filter(|_| !is_pressing) {
+            (state.proposed, state.is_reclaiming) = (None, true);
+            state.claims.insert(tree.id(), bytes);
+            return Ok(Some(Job::Full(tree)));
+        }
+        Ok(leveled.map(|(tree, bytes, _)| {
+            state.examined.insert(tree.id(), tree.version());
+            state.claims.insert(tree.id(), bytes);
+            Job::Leveled(tree)
+        }))
+    }
+
+    /// Compacts a tree fully. Unless the disk is filling up, the next full compaction waits for as long as this one took.
+    fn reclaim(&self, store: &Store, tree: &Tree) -> Result<(), fjall::Error> {
+        let (started, bytes_before) = (Instant::now(), tree.keyspace.disk_space());
+        let not_before = if prepare_full_compaction(store, tree)? {
+            tree.needs_rewrite.store(false, Relaxed);
+            tree.compact_fully(store.watermark())?;
+            self.full_compactions.fetch_add(1, Relaxed);
+            let (name, bytes_after, took) = (tree.keyspace.name(), tree.keyspace.disk_space(), started.elapsed());
+            tracing::debug!(tree = &**name, bytes_before, bytes_after, ?took, "compacted a tree fully");
+            (Instant::now(), Instant::now() + took)
+        } else {
+            (Instant::now() + POSTPONED_FOR, Instant::now() + POSTPONED_FOR)
+        };
+        let mut state = self.state.lock();
+        (state.is_reclaiming, state.not_before) = (false, Some(not_before));
+        Ok(())
+    }
+}
+
+impl State {
+    /// How long the proposed full compaction has to wait.
+    fn reclaim_delay(&self) -> Option<Duration> {
+        let is_urgent = self.proposed?.is_urgent;
+        let start = self.not_before.map(|(urgent, other)| if is_urgent { urgent } else { other });
+        Some(start.map_or(Duration::ZERO, |start| start.saturating_duration_since(Instant::now())))
+    }
+}
+
+/// Flushes a tree's deletions and raises the watermark above them. Returns `false` if an older snapshot, such as a backup's, stays open:
+/// the compaction would then retain the garbage, and its input could not be deleted.
+fn prepare_full_compaction(store: &Store, tree: &Tree) -> Result<bool, fjall::Error> {
+    if !store.mark(&[tree])? || !store.flush(tree)? {
+        return Ok(false);
+    }
+    let newest = tree.keyspace.tree.get_highest_persisted_seqno();
+    for _ in 0..SNAPSHOT_CHECKS {
+        store.release()?;
+        if Some(store.watermark()) > newest {
+            return Ok(true);
+        }
+        if !store.lifecycle.is_running() {
+            break;
+        }
+        thread::sleep(POLL_INTERVAL);
+    }
+    Ok(false)
+}
+
+/// Waits for the flushes and compactions that fjall starts when it opens a store. They claim no disk space.
+pub(super) fn wait_for_recovery(store: &Store) {
+    let mut idle_checks = 0;
+    while idle_checks < 2 && store.lifecycle.is_running() {
+        thread::park_timeout(POLL_INTERVAL);
+        let is_flushing = store.managed_trees().any(|tree| tree.keyspace.sealed_memtable_count() > 1);
+        let is_idle =
+            !is_flushing && store.database.outstanding_flushes() + store.database.active_compactions() == 0;
+        idle_checks = if is_idle { idle_checks + 1 } else { 0 };
+    }
+}

@@ -1,0 +1,157 @@
+//! Which tree stores a key of [`Space::Data`](crate::Space::Data).
+//!
+//! A store starts with a single tree, which every release can open. It is later split into [`SHARDS`] trees, chosen by the top bits of
+//! a key's token. The split advances in key order, so one key, the [`Boundary`], describes the layout at any moment.
+
+use crate::engine::ScanRange;
+use bytes::Bytes;
+use std::ops::RangeInclusive;
+
+/// Number of shards. Part of the stored format.
+pub(super) const SHARDS: usize = 1 << SHARD_BITS;
+const SHARD_BITS: u32 = 4;
+
+/// Key in [`Space::Meta`](crate::Space::Meta) of the encoded boundary. A store without it has no data in shards.
+pub(super) const BOUNDARY_KEY: &[u8] = b"shards";
+
+/// How far the split has advanced.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Boundary {
+    /// Keys below this one are in the shards, all others in the single tree.
+    At(Bytes),
+    /// All keys are in the shards.
+    End,
+}
+
+impl Boundary {
+    /// No key is in a shard.
+    pub(super) const START: Self = Self::At(Bytes::new());
+
+    /// The shard that stores a key. `None`: the single tree stores it.
+    pub(super) fn shard_of(&self, key: &[u8]) -> Option<usize> {
+        let is_moved = match self {
+            Self::At(boundary) => key < boundary.as_ref(),
+            Self::End => true,
+        };
+        is_moved.then(|| shard(key))
+    }
+
+    /// Number of shards whose whole range has been moved.
+    pub(super) fn complete_shards(&self) -> usize {
+        match self {
+            Self::At(boundary) => shard(boundary),
+            Self::End => SHARDS,
+        }
+    }
+
+    /// Divides a range among the trees that store it, in key order. `None` stands for the single tree.
+    ///
+    /// Each part lies within the keys that its tree is responsible for. A tree may contain other keys, which must not be read.
+    pub(super) fn divide(&self, range: &ScanRange) -> impl Iterator<Item = (Option<usize>, ScanRange)> {
+        let boundary = match self {
+            Self::At(boundary) => Some(boundary),
+            Self::End => None,
+        };
+        let part = |first: &Bytes, ends: [Option<&Bytes>; 2]| ScanRange {
+            first: first.max(&range.first).clone(),
+            until: ends.into_iter().chain([range.until.as_ref()]).flatten().min().cloned(),
+            after: range.after.clone(),
+        };
+        let shards = shard(&range.first)..=range.until.as_deref().map_or(SHARDS - 1, shard);
+        let in_shards = shards.map(move |shard| {
+            let next = (shard + 1 < SHARDS).then(|| first_key(shard + 1));
+            (Some(shard), part(&first_key(shard), [next.as_ref(), boundary]))
+        });
+        let in_single_tree = boundary.map(|boundary| (None, part(boundary, [None, None])));
+        in_shards.chain(in_single_tree).filter(|(_, part)| part.bounds().is_some())
+    }
+
+    /// The value stored under [`BOUNDARY_KEY`]: 0 followed by the key, or 1 for the end.
+    pub(super) fn encode(&self) -> Bytes {
+        match self {
+            Self::At(boundary) => [&[0], boundary.as_ref()].concat().into(),
+            Self::End => Bytes::from_static(&[1]),
+        }
+    }
+
+    /// Reverses [`encode`](Self::encode).
+    pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
+        match bytes {
+            [0, boundary @ ..] => Some(Self::At(Bytes::copy_from_slice(boundary))),
+            [1] => Some(Self::End),
+            _ => None,
+        }
+    }
+}
+
+/// The tokens of a shard.
+pub(super) fn tokens(shard: usize) -> RangeInclusive<u64> {
+    let first = (shard as u64) << (u64::BITS - SHARD_BITS);
+    first..=first | u64::MAX >> SHARD_BITS
+}
+
+/// A key outside the range of a shard, so that no read finds it there.
+pub(super) fn foreign_key(shard: usize) -> &'static [u8] {
+    if shard == 0 { &[u8::MAX] } else { &[0] }
+}
+
+fn shard(key: &[u8]) -> usize {
+    key.first().map_or(0, |byte| usize::from(byte >> (u8::BITS - SHARD_BITS)))
+}
+
+/// The lowest key of a shard.
+fn first_key(shard: usize) -> Bytes {
+    static FIRST_BYTES: [u8; SHARDS] =
+        [0x00, 0x10, 0x20, 0x30, 0x40, 0x50, 0x60, 0x70, 0x80, 0x90, 0xa0, 0xb0, 0xc0, 0xd0, 0xe0, 0xf0];
+    Bytes::from_static(&FIRST_BYTES[shard..=shard])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::ops::RangeBounds;
+
+    fn keys() -> Vec<Bytes> {
+        let keys: [&[u8]; 9] =
+            [&[0], &[0, 7], &[0x0f, 0xff], &[0x10], &[0x10, 0], &[0x7a, 1], &[0x7a, 2], &[0xf0], &[0xff, 0xff]];
+        keys.map(Bytes::from_static).to_vec()
+    }
+
+    #[test]
+    fn parts_of_a_range_contain_each_key_once_in_the_tree_that_stores_it() {
+        let optional = || keys().into_iter().map(Some).chain([None]);
+        let boundaries = keys().into_iter().map(Boundary::At).chain([Boundary::START, Boundary::End]);
+        let contains = |range: &ScanRange, key| range.bounds().is_some_and(|bounds| bounds.contains(&key));
+        let all = keys();
+        for boundary in boundaries {
+            assert_eq!(Boundary::decode(&boundary.encode()).as_ref(), Some(&boundary));
+            for first in optional() {
+                for (until, after) in
+                    optional().flat_map(|until| optional().map(move |after| (until.clone(), after)))
+                {
+                    let range = ScanRange { first: first.clone().unwrap_or_default(), until, after };
+                    let found: Vec<_> = boundary
+                        .divide(&range)
+                        .flat_map(|(tree, part)| {
+                            all.iter().filter(move |key| contains(&part, *key)).map(move |key| (tree, key))
+                        })
+                        .collect();
+                    let inside = all.iter().filter(|key| contains(&range, *key));
+                    let expected: Vec<_> = inside.map(|key| (boundary.shard_of(key), key)).collect();
+                    assert_eq!(found, expected, "{boundary:?}, {range:?}");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn shards_cover_all_tokens_and_exclude_their_foreign_keys() {
+        assert_eq!((*tokens(0).start(), *tokens(SHARDS - 1).end()), (0, u64::MAX));
+        for number in 0..SHARDS {
+            let (first, last) = tokens(number).into_inner();
+            assert_eq!([shard(&first.to_be_bytes()), shard(&last.to_be_bytes())], [number; 2]);
+            assert_eq!(first_key(number), first.to_be_bytes()[..1]);
+            assert_ne!(shard(foreign_key(number)), number);
+        }
+    }
+}

@@ -1,0 +1,126 @@
+//! The background threads of a store: starting, waking and stopping them, and what their failure means.
+
+use crate::damage::{self, is_damage};
+use crate::engine::EngineError;
+use parking_lot::Mutex;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Arc, OnceLock};
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+/// What a background thread does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Role {
+    Maintenance,
+    Compactor,
+    Splitter,
+}
+
+/// Whether a store is running, closing or broken.
+pub(super) struct Lifecycle {
+    directory: PathBuf,
+    broken: AtomicBool,
+    closed_at: OnceLock<Instant>,
+    threads: Mutex<Vec<(Role, JoinHandle<()>)>>,
+}
+
+// Compaction filters must be unwind safe. A panic cannot leave the flags or the list of threads half updated.
+impl std::panic::RefUnwindSafe for Lifecycle {}
+
+impl Lifecycle {
+    pub(super) fn new(directory: &Path) -> Arc<Self> {
+        Arc::new(Self {
+            directory: directory.to_owned(),
+            broken: AtomicBool::new(false),
+            closed_at: OnceLock::new(),
+            threads: Mutex::default(),
+        })
+    }
+
+    /// Starts a thread. If it fails or panics, the store is broken.
+    pub(super) fn spawn(
+        self: &Arc<Self>,
+        role: Role,
+        work: impl FnOnce() -> Result<(), fjall::Error> + Send + 'static,
+    ) -> std::io::Result<()> {
+        let lifecycle = self.clone();
+        let run = move || match catch_unwind(AssertUnwindSafe(work)) {
+            Ok(Ok(())) => {}
+            // Closing aborts a long compaction.
+            Ok(Err(_)) if lifecycle.closed_at.get().is_some() => {}
+            Ok(Err(error)) => lifecycle.fail(&format!("background work failed: {error}"), is_damage(&error)),
+            Err(_) => lifecycle.fail("background work panicked", true),
+        };
+        let name = match role {
+            Role::Maintenance => "storage-flush",
+            Role::Compactor => "storage-compact",
+            Role::Splitter => "storage-split",
+        };
+        let thread = thread::Builder::new().name(name.to_owned()).spawn(run)?;
+        self.threads.lock().push((role, thread));
+        Ok(())
+    }
+
+    /// Marks the store as broken. With `may_be_corrupt`, the next start verifies all tables.
+    pub(super) fn fail(&self, reason: &str, may_be_corrupt: bool) {
+        if self.set_broken() {
+            tracing::error!("the storage engine must be reopened: {reason}");
+            if may_be_corrupt {
+                damage::note(&self.directory, reason);
+            }
+        }
+    }
+
+    /// Marks the store as broken. Returns `false` if it already was.
+    pub(super) fn set_broken(&self) -> bool {
+        !self.broken.swap(true, Relaxed)
+    }
+
+    pub(super) fn is_broken(&self) -> bool {
+        self.broken.load(Relaxed)
+    }
+
+    /// Whether background work should continue.
+    pub(super) fn is_running(&self) -> bool {
+        !self.is_broken() && self.closed_at.get().is_none()
+    }
+
+    /// Fails unless the store is running.
+    pub(super) fn check(&self) -> Result<(), EngineError> {
+        if self.is_running() {
+            Ok(())
+        } else {
+            Err(EngineError::Broken("the disk has failed; see the log".to_owned()))
+        }
+    }
+
+    /// How long ago [`close`](Self::close) was called.
+    pub(super) fn closing_for(&self) -> Option<Duration> {
+        self.closed_at.get().map(Instant::elapsed)
+    }
+
+    pub(super) fn wake_maintenance(&self) {
+        self.wake(Role::Maintenance);
+    }
+
+    pub(super) fn wake_compactors(&self) {
+        self.wake(Role::Compactor);
+    }
+
+    fn wake(&self, role: Role) {
+        let threads = self.threads.lock();
+        threads.iter().filter(|(other, _)| *other == role).for_each(|(_, thread)| thread.thread().unpark());
+    }
+
+    /// Stops all threads and waits for them.
+    pub(super) fn close(&self) {
+        self.closed_at.get_or_init(Instant::now);
+        let threads = std::mem::take(&mut *self.threads.lock());
+        threads.iter().for_each(|(_, thread)| thread.thread().unpark());
+        for (_, thread) in threads {
+            let _ = thread.join();
+        }
+    }
+}

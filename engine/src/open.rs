@@ -1,0 +1,101 @@
+//! Creates and opens fjall's database.
+
+use crate::damage::{Fault, is_damage};
+use crate::engine::Space;
+use crate::layout::{BOUNDARY_KEY, Boundary, SHARDS};
+use crate::lifecycle::Lifecycle;
+use crate::room::CompactionGuard;
+use crate::store::Opened;
+use crate::tree::{Tree, shard_name};
+use fjall::compaction::filter::Factory;
+use fjall::{AbstractTree, CompressionType, Database, DatabaseBuilder};
+use std::fs::{self, File};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::Path;
+use std::sync::{Arc, OnceLock};
+
+/// fjall's workers only rotate journals, maintain [`Space::Meta`] and finish recovery. They queue work for each other through a bounded
+/// channel, so a single worker could wait for itself. Of two, only one compacts.
+const WORKER_THREADS: usize = 2;
+/// Most file descriptors cached.
+const FILES_MAX: usize = 900;
+
+/// Creates an empty store atomically. fjall can neither open nor recreate a store whose creation was interrupted.
+pub(super) fn create(directory: &Path) -> Result<(), fjall::Error> {
+    let mut name = directory.file_name().unwrap_or_default().to_owned();
+    name.push(".new");
+    let new = directory.with_file_name(name);
+    if new.exists() {
+        fs::remove_dir_all(&new)?;
+    }
+    let database = builder(&new).open()?;
+    drop(open_spaces(&database)?);
+    drop(database);
+    nix::unistd::syncfs(File::open(&new)?).map_err(std::io::Error::from)?;
+    fs::rename(&new, directory)?;
+    Ok(File::open(directory.parent().unwrap_or(Path::new("/")))?.sync_all()?)
+}
+
+/// Opens an existing store. With `is_read_only`, fjall starts no background work.
+pub(super) fn open(
+    directory: &Path,
+    cache_bytes: u64,
+    lifecycle: &Arc<Lifecycle>,
+    is_read_only: bool,
+) -> Result<Opened, Fault> {
+    let open = || {
+        let guard: Arc<dyn Factory> = Arc::new(CompactionGuard::new(directory, lifecycle.clone()));
+        let builder = builder(directory)
+            .cache_size(cache_bytes)
+            .with_compaction_filter_factories(Arc::new(move |_: &str| Some(guard.clone())));
+        let database = if is_read_only { builder.worker_threads_unchecked(0) } else { builder }.open()?;
+        let opened = open_trees(database)?;
+        if is_read_only {
+            opened.as_ref().map(flush_recovered).transpose()?;
+        }
+        Ok(opened)
+    };
+    let corrupt = |what: &str| Fault::Damaged(format!("{}: {what}", directory.display()));
+    // fjall panics at some unexpected contents of its files.
+    match catch_unwind(AssertUnwindSafe(open)).map_err(|_| corrupt("the storage engine panicked"))? {
+        Ok(opened) => opened.ok_or_else(|| corrupt("a shard or the record of the layout is missing")),
+        Err(error) if is_damage(&error) => Err(corrupt(&error.to_string())),
+        Err(error) => Err(Fault::Io(format!("{}: {error}", directory.display()))),
+    }
+}
+
+fn builder(directory: &Path) -> DatabaseBuilder<Database> {
+    Database::builder(directory)
+        // Maintenance bounds the journals.
+        .max_journaling_size(u64::MAX)
+        .worker_threads(WORKER_THREADS)
+        .max_cached_files(Some(FILES_MAX))
+        // Tables are compressed. Compressing the journal would only delay commits.
+        .journal_compression(CompressionType::None)
+}
+
+fn open_spaces(database: &Database) -> Result<[Tree; 4], fjall::Error> {
+    let open = |space| Tree::of_space(database, space);
+    Ok([open(Space::Data)?, open(Space::Hints)?, open(Space::Meta)?, open(Space::Slots)?])
+}
+
+/// `None`: the layout is unreadable, or names shards that do not exist.
+fn open_trees(database: Database) -> Result<Option<Opened>, fjall::Error> {
+    let (spaces, shards) = (open_spaces(&database)?, OnceLock::new());
+    let Some(encoded) = spaces[Space::Meta as usize].keyspace.get(BOUNDARY_KEY)? else {
+        return Ok(Some(Opened { spaces, shards, boundary: Boundary::START, database }));
+    };
+    let has_shards = (0..SHARDS).all(|shard| database.keyspace_exists(&shard_name(shard)));
+    let Some(boundary) = Boundary::decode(&encoded).filter(|_| has_shards) else { return Ok(None) };
+    let trees = (0..SHARDS).map(|shard| Tree::of_shard(&database, shard)).collect::<Result<Vec<_>, _>>()?;
+    Ok(Some(Opened { spaces, shards: trees.into(), boundary, database }))
+}
+
+/// Flushes recovered memtables in place of the workers. With four of them in one tree, a commit would wait forever.
+fn flush_recovered(opened: &Opened) -> Result<(), fjall::Error> {
+    let trees = opened.spaces.iter().chain(opened.shards.get().into_iter().flatten());
+    for keyspace in trees.map(|tree| &tree.keyspace).filter(|keyspace| keyspace.sealed_memtable_count() > 2) {
+        keyspace.tree.flush(&keyspace.tree.get_flush_lock(), 0)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,131 @@
+//! Chooses the tree to compact fully, which is the only way to make fjall free disk space on request.
+//!
+//! Leveled compaction considers only the sizes of levels. Deletions are small, so they stay in the upper levels, and the values that
+//! they delete stay on disk.
+
+use std::time::Duration;
+
+/// A tree is compacted as soon as one part in this many is garbage. Each byte freed then costs at most two bytes rewritten.
+const IMMEDIATE_DIVISOR: u64 = 3;
+/// A tree is also compacted when one part in this many has been garbage for [`DELAY`], so idle data takes at most 1.2 times its size.
+const DELAYED_DIVISOR: u64 = 6;
+const DELAY: Duration = Duration::from_secs(60);
+/// The threshold while the store has more garbage than space for new writes.
+const URGENT_DIVISOR: u64 = 128;
+/// Less garbage is never worth a compaction.
+const GARBAGE_BYTES_MIN: u64 = 256 << 10;
+
+/// A tree that may be compacted.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Candidate {
+    pub(super) id: u64,
+    pub(super) disk_bytes: u64,
+    pub(super) garbage_bytes: u64,
+    /// Free space that the compaction needs.
+    pub(super) needed_bytes: u64,
+    /// For how long it has been [wasteful](Candidate::is_wasteful).
+    pub(super) wasteful_for: Duration,
+    /// A compaction was requested regardless of garbage.
+    pub(super) needs_rewrite: bool,
+}
+
+/// Free space on the disk.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct FreeSpace {
+    /// All that a compaction could use.
+    pub(super) available_bytes: u64,
+    /// The part that is reserved for compaction.
+    pub(super) reserved_bytes: u64,
+    /// The part that clients may still fill.
+    pub(super) writable_bytes: u64,
+}
+
+/// A full compaction to run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Reclaim {
+    pub(super) id: u64,
+    pub(super) needed_bytes: u64,
+    /// The disk is filling up, so the compaction is not rate-limited.
+    pub(super) is_urgent: bool,
+}
+
+impl Candidate {
+    /// Whether it has enough garbage to be compacted after the delay.
+    pub(super) fn is_wasteful(&self) -> bool {
+        self.has_garbage(DELAYED_DIVISOR)
+    }
+
+    fn has_garbage(&self, divisor: u64) -> bool {
+        self.garbage_bytes >= GARBAGE_BYTES_MIN.max(self.disk_bytes / divisor)
+    }
+}
+
+/// The tree with the highest share of garbage among those that are due and fit into the free space.
+pub(super) fn choose(candidates: &[Candidate], free: FreeSpace) -> Option<Reclaim> {
+    let is_urgent = candidates.iter().map(|tree| tree.garbage_bytes).sum::<u64>() > free.writable_bytes;
+    let is_due = |tree: &&Candidate| {
+        tree.has_garbage(if is_urgent { URGENT_DIVISOR } else { IMMEDIATE_DIVISOR })
+            || tree.is_wasteful() && tree.wasteful_for >= DELAY
+            || tree.needs_rewrite
+    };
+    // While clients can write, a compaction leaves them a quarter of their space.
+    let bytes_max = match free.writable_bytes {
+        0 => free.available_bytes,
+        writable => free.available_bytes.min(free.reserved_bytes + writable / 4 * 3),
+    };
+    let fitting = candidates.iter().filter(is_due).filter(|tree| tree.needed_bytes <= bytes_max);
+    let best =
+        fitting.max_by_key(|tree| (u128::from(tree.garbage_bytes) << 32) / u128::from(tree.disk_bytes.max(1)))?;
+    Some(Reclaim { id: best.id, needed_bytes: best.needed_bytes, is_urgent })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    fn tree(id: u64, disk_mib: u64, garbage_mib: u64) -> Candidate {
+        let (disk_bytes, garbage_bytes) = (disk_mib * MIB, garbage_mib * MIB);
+        Candidate {
+            id,
+            disk_bytes,
+            garbage_bytes,
+            needed_bytes: disk_bytes - garbage_bytes,
+            ..Candidate::default()
+        }
+    }
+
+    fn chosen(candidates: &[Candidate], reserved_mib: u64, writable_mib: u64) -> Option<(u64, bool)> {
+        let (reserved_bytes, writable_bytes) = (reserved_mib * MIB, writable_mib * MIB);
+        let available_bytes = reserved_bytes + writable_bytes + 128 * MIB;
+        let reclaim = choose(candidates, FreeSpace { available_bytes, reserved_bytes, writable_bytes })?;
+        Some((reclaim.id, reclaim.is_urgent))
+    }
+
+    #[test]
+    fn a_third_of_garbage_is_reclaimed_immediately_and_a_sixth_after_a_delay() {
+        assert_eq!(chosen(&[tree(1, 300, 99)], 300, 1000), None);
+        assert_eq!(chosen(&[tree(1, 300, 100), tree(2, 100, 50), tree(3, 900, 310)], 900, 1000), Some((2, false)));
+        let waited = |garbage_mib| Candidate { wasteful_for: DELAY, ..tree(1, 300, garbage_mib) };
+        assert_eq!(chosen(&[waited(50)], 300, 1000), Some((1, false)));
+        assert_eq!(chosen(&[waited(49)], 300, 1000), None);
+    }
+
+    #[test]
+    fn the_threshold_drops_when_garbage_exceeds_the_writable_space() {
+        let trees = [tree(1, 300, 10), tree(2, 300, 20)];
+        assert_eq!(chosen(&trees, 300, 30), None);
+        assert_eq!(chosen(&trees, 300, 29), Some((2, true)));
+        assert_eq!(chosen(&[tree(1, 300, 2)], 300, 0), None, "not worth rewriting the tree");
+    }
+
+    #[test]
+    fn a_single_tree_is_compacted_only_if_its_live_data_fits() {
+        let single = [tree(1, 2000, 1000)];
+        assert_eq!(chosen(&single, 250, 1000), Some((1, false)));
+        assert_eq!(chosen(&single, 250, 900), None, "clients would be refused meanwhile");
+        assert_eq!(chosen(&single, 250, 0), None);
+        assert_eq!(chosen(&[tree(1, 2000, 1700)], 250, 0), Some((1, true)));
+    }
+}

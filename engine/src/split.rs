@@ -1,0 +1,141 @@
+//! Splits the single tree into shards, in place and while the store serves reads and writes.
+//!
+//! Each step commits one page of entries to the shards together with the new [`Boundary`], so a crash loses nothing and the next start
+//! resumes there. Tables of the single tree are dropped as soon as the boundary has passed them, so the split needs little free space.
+//! Dropping tables can make deleted entries reappear in the single tree, but no read looks below the boundary there.
+
+use crate::compaction::wait_for_recovery;
+use crate::engine::{Change, EngineError, ScanRange, Space};
+use crate::inspection;
+use crate::layout::{BOUNDARY_KEY, Boundary, SHARDS};
+use crate::room::{KEPT_FREE_BYTES, free_bytes};
+use crate::store::Store;
+use crate::tree::Tree;
+use bytes::Bytes;
+use fjall::AbstractTree;
+use std::ops::ControlFlow;
+use std::sync::atomic::Ordering::Relaxed;
+use std::thread;
+use std::time::{Duration, Instant};
+
+/// Bounds of one step.
+const PAGE_BYTES_MAX: usize = 1 << 20;
+const PAGE_ITEMS_MAX: usize = 4096;
+/// Steps between two attempts to drop tables of the single tree.
+const STEPS_PER_DROP: u32 = 8;
+/// Free space that a step leaves for flushes and small records.
+const FREE_BYTES_MIN: u64 = 2 * KEPT_FREE_BYTES;
+const FULL_DISK_INTERVAL: Duration = Duration::from_secs(1);
+/// A shard above this size is rewritten once it is complete. Entries that arrive in key order reach the last level without a
+/// compaction, and such tables keep their indexes and filters in memory.
+const REWRITE_ABOVE_BYTES: u64 = 256 << 20;
+
+/// The body of the thread. It uses at most half of its time, and ends when the single tree is empty.
+pub(super) fn run(store: &Store) -> Result<(), fjall::Error> {
+    create_shards(store)?;
+    let mut steps = 0;
+    while store.view().boundary != Boundary::End {
+        if !store.lifecycle.is_running() {
+            return Ok(());
+        }
+        if free_bytes(&store.directory)?.saturating_sub(store.memtable_bytes()) < FREE_BYTES_MIN {
+            drop_moved_tables(store)?;
+            thread::park_timeout(FULL_DISK_INTERVAL);
+            continue;
+        }
+        let (started, complete_before) = (Instant::now(), store.view().boundary.complete_shards());
+        // A failed read or commit has marked the store as broken, unless it is worth retrying.
+        if let Err(error) = step(store) {
+            tracing::warn!(%error, "cannot move data into shards");
+            thread::park_timeout(FULL_DISK_INTERVAL);
+        }
+        for shard in complete_before..store.view().boundary.complete_shards() {
+            finish_shard(store, shard, steps > 0);
+        }
+        steps += 1;
+        if steps % STEPS_PER_DROP == 0 {
+            drop_moved_tables(store)?;
+        }
+        thread::park_timeout(started.elapsed());
+    }
+    // Recovery may have replayed journal entries into the single tree.
+    wait_for_recovery(store);
+    while store.lifecycle.is_running() && !store.flush(store.space(Space::Data))? {
+        thread::park_timeout(FULL_DISK_INTERVAL);
+    }
+    drop_moved_tables(store)
+}
+
+fn create_shards(store: &Store) -> Result<(), fjall::Error> {
+    if store.shards.get().is_none() {
+        let shards =
+            (0..SHARDS).map(|shard| Tree::of_shard(&store.database, shard)).collect::<Result<Vec<_>, _>>()?;
+        inspection::require_keyspaces(&store.directory, shards.iter().map(Tree::id))?;
+        store.shards.get_or_init(|| shards);
+    }
+    Ok(())
+}
+
+fn finish_shard(store: &Store, shard: usize, report: bool) {
+    if let Some(tree) = store.shards.get().map(|shards| &shards[shard]) {
+        tree.needs_rewrite.store(tree.keyspace.disk_space() > REWRITE_ABOVE_BYTES, Relaxed);
+    }
+    if report {
+        tracing::info!(complete = shard + 1, total = SHARDS, "splitting the store into shards");
+    }
+}
+
+/// Moves the next page. It is read without the writer lock, so the changes committed meanwhile are applied on top of it.
+fn step(store: &Store) -> Result<(), EngineError> {
+    store.lock_for_commit()?.recorded = Some(Vec::new());
+    let page = read_page(store);
+    let mut writer = store.lock_for_commit()?;
+    let recorded = writer.recorded.take().unwrap_or_default();
+    let (mut changes, boundary) = page?;
+    changes.extend(recorded.into_iter().filter(|change| boundary.shard_of(change.key()).is_some()));
+    changes.push(Change::Put {
+        space: Space::Meta,
+        key: Bytes::from_static(BOUNDARY_KEY),
+        value: boundary.encode(),
+    });
+    store.write(&writer, &changes, boundary)
+}
+
+/// The entries from the boundary on, as changes, and the boundary after them.
+fn read_page(store: &Store) -> Result<(Vec<Change>, Boundary), EngineError> {
+    let view = store.view();
+    let (mut changes, mut bytes, mut next) = (Vec::new(), 0, Boundary::End);
+    if let Boundary::At(first) = &view.boundary {
+        let rest = ScanRange { first: first.clone(), ..ScanRange::everything() };
+        store.visit_in(&view, Space::Data, &rest, |key, value| {
+            if bytes >= PAGE_BYTES_MAX || changes.len() >= PAGE_ITEMS_MAX {
+                next = Boundary::At(Bytes::copy_from_slice(&key));
+                return ControlFlow::Break(());
+            }
+            bytes += key.len() + value.len();
+            changes.push(Change::Put {
+                space: Space::Data,
+                key: Bytes::from_owner(key),
+                value: Bytes::from_owner(value),
+            });
+            ControlFlow::Continue(())
+        })?;
+    }
+    Ok((changes, next))
+}
+
+/// Drops the tables of the single tree that lie entirely below the boundary.
+fn drop_moved_tables(store: &Store) -> Result<(), fjall::Error> {
+    let tree = &store.space(Space::Data).keyspace.tree;
+    let (version, boundary) = (tree.current_version(), store.view().boundary.clone());
+    let is_moved = |table: &lsm_tree::Table| boundary.shard_of(table.metadata.key_range.max()).is_some();
+    if !version.iter_tables().any(is_moved) {
+        return Ok(());
+    }
+    drop(version);
+    match &boundary {
+        Boundary::At(key) => tree.drop_range::<&Bytes, _>(..key)?,
+        Boundary::End => tree.drop_range::<&Bytes, _>(..)?,
+    }
+    store.release().map(drop)
+}

@@ -1,0 +1,329 @@
+//! The trees of an open store, and the reads, writes and flushes that the engine and its background threads share.
+
+use crate::damage::{self, is_damage};
+use crate::engine::{Change, EngineError, ScanRange, Space};
+use crate::last_sync::LastSync;
+use crate::layout::Boundary;
+use crate::lifecycle::Lifecycle;
+use crate::tree::Tree;
+use fjall::{AbstractTree, Database, OwnedWriteBatch, PersistMode, Readable, SeqNo, Snapshot, UserKey, UserValue};
+use parking_lot::{Mutex, MutexGuard, RwLock};
+use std::ops::ControlFlow;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+/// In write buffers: the size of all active memtables above which the largest is flushed, and the size of all memtables above which
+/// commits wait.
+const FLUSH_ABOVE_BUFFERS: u64 = 3;
+const WAIT_ABOVE_BUFFERS: u64 = 5;
+/// The same two limits for a single memtable. Both are below the size at which fjall flushes by itself.
+const FLUSH_ABOVE_BYTES: u64 = 32 << 20;
+const WAIT_ABOVE_BYTES: u64 = 52 << 20;
+/// A tree with this many runs in level 0 is not flushed. At 30, fjall would block a commit that holds the writer lock.
+const LEVEL_0_RUNS_MAX: usize = 24;
+const MEMORY_POLL_INTERVAL: Duration = Duration::from_millis(1);
+/// How long background work waits for the writer lock. It is retried later.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// An open store.
+pub(super) struct Store {
+    pub(super) directory: PathBuf,
+    pub(super) lifecycle: Arc<Lifecycle>,
+    pub(super) last_sync: LastSync,
+    /// The unit of the memory limits. `u64::MAX`: nothing is flushed, and commits never wait.
+    pub(super) write_buffer_bytes: u64,
+    /// Keys and values committed since the store was opened.
+    pub(super) committed_bytes: AtomicU64,
+    /// Memtables that are being flushed.
+    flushing_bytes: AtomicU64,
+    writer: Mutex<Writer>,
+    view: RwLock<Arc<View>>,
+    spaces: [Tree; 4],
+    /// Set before the boundary leaves its start.
+    pub(super) shards: OnceLock<Vec<Tree>>,
+    pub(super) database: Database,
+}
+
+/// State that only the holder of the writer lock may use. Memtables are sealed under this lock too, so none has part of a commit.
+#[derive(Default)]
+pub(super) struct Writer {
+    /// While the split reads a page, the changes that are committed to the single tree.
+    pub(super) recorded: Option<Vec<Change>>,
+}
+
+/// The store as of one commit.
+///
+/// Its snapshot is taken under the writer lock. A snapshot taken at any other time can include a commit that is still being written,
+/// because fjall advances the visible sequence number whenever it installs a flush or a compaction.
+pub(super) struct View {
+    snapshot: Snapshot,
+    pub(super) boundary: Boundary,
+}
+
+/// The trees of a database that was just opened.
+pub(super) struct Opened {
+    pub(super) spaces: [Tree; 4],
+    pub(super) shards: OnceLock<Vec<Tree>>,
+    pub(super) boundary: Boundary,
+    pub(super) database: Database,
+}
+
+impl Store {
+    pub(super) fn new(
+        opened: Opened,
+        directory: PathBuf,
+        lifecycle: Arc<Lifecycle>,
+        last_sync: LastSync,
+        write_buffer_bytes: u64,
+    ) -> Self {
+        let Opened { spaces, shards, boundary, database } = opened;
+        Self {
+            directory,
+            lifecycle,
+            last_sync,
+            write_buffer_bytes,
+            committed_bytes: AtomicU64::new(0),
+            flushing_bytes: AtomicU64::new(0),
+            writer: Mutex::default(),
+            view: RwLock::new(Arc::new(View { snapshot: database.snapshot(), boundary })),
+            spaces,
+            shards,
+            database,
+        }
+    }
+
+    /// The tree of a keyspace. For [`Space::Data`], that is the single tree.
+    pub(super) fn space(&self, space: Space) -> &Tree {
+        &self.spaces[space as usize]
+    }
+
+    /// All trees except that of [`Space::Meta`], which fjall flushes and compacts: see [`Store::release`].
+    pub(super) fn managed_trees(&self) -> impl Iterator<Item = &Tree> {
+        let meta = self.space(Space::Meta).id();
+        self.trees().filter(move |tree| tree.id() != meta)
+    }
+
+    pub(super) fn trees(&self) -> impl Iterator<Item = &Tree> {
+        self.spaces.iter().chain(self.shards.get().into_iter().flatten())
+    }
+
+    /// The store as of the latest commit.
+    pub(super) fn view(&self) -> Arc<View> {
+        self.view.read().clone()
+    }
+
+    fn tree_of(&self, space: Space, key: &[u8], boundary: &Boundary) -> &Tree {
+        self.shard_or(space, boundary.shard_of(key).filter(|_| space == Space::Data))
+    }
+
+    fn shard_or(&self, space: Space, shard: Option<usize>) -> &Tree {
+        shard.zip(self.shards.get()).map_or(self.space(space), |(shard, shards)| &shards[shard])
+    }
+
+    /// The latest value of a key.
+    pub(super) fn get(&self, space: Space, key: &[u8]) -> Result<Option<UserValue>, EngineError> {
+        let locate = || self.tree_of(space, key, &self.view.read().boundary);
+        let tree = locate();
+        let mut value = tree.keyspace.get(key);
+        if space == Space::Data && !tree.is_shard() {
+            // The split may have moved the key meanwhile, and dropped it from the single tree.
+            let tree = locate();
+            if tree.is_shard() {
+                value = tree.keyspace.get(key);
+            }
+        }
+        value.map_err(|error| self.unreadable(&error))
+    }
+
+    /// The value of a key in a view.
+    pub(super) fn get_in(&self, view: &View, space: Space, key: &[u8]) -> Result<Option<UserValue>, EngineError> {
+        let tree = self.tree_of(space, key, &view.boundary);
+        view.snapshot.get(&tree.keyspace, key).map_err(|error| self.unreadable(&error))
+    }
+
+    /// Passes the entries of a range in a view to `see`, in key order, until it breaks.
+    pub(super) fn visit_in(
+        &self,
+        view: &View,
+        space: Space,
+        range: &ScanRange,
+        mut see: impl FnMut(UserKey, UserValue) -> ControlFlow<()>,
+    ) -> Result<(), EngineError> {
+        let unsplit = Boundary::START;
+        let boundary = if space == Space::Data { &view.boundary } else { &unsplit };
+        for (shard, part) in boundary.divide(range) {
+            let Some(bounds) = part.bounds() else { continue };
+            for entry in view.snapshot.range::<&bytes::Bytes, _>(&self.shard_or(space, shard).keyspace, bounds) {
+                let (key, value) = entry.into_inner().map_err(|error| self.unreadable(&error))?;
+                if see(key, value).is_break() {
+                    return Ok(());
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Commits changes durably, once the memtables have room.
+    pub(super) fn commit(&self, changes: &[Change]) -> Result<(), EngineError> {
+        let mut writer = self.lock_for_commit()?;
+        let boundary = self.view.read().boundary.clone();
+        if let Some(recorded) = &mut writer.recorded {
+            let is_unmoved =
+                |change: &&Change| change.space() == Space::Data && boundary.shard_of(change.key()).is_none();
+            recorded.extend(changes.iter().filter(is_unmoved).cloned());
+        }
+        self.write(&writer, changes, boundary)
+    }
+
+    /// Waits until the memtables have room, then takes the writer lock.
+    pub(super) fn lock_for_commit(&self) -> Result<MutexGuard<'_, Writer>, EngineError> {
+        while self.memtable_bytes() > self.write_buffer_bytes.saturating_mul(WAIT_ABOVE_BUFFERS)
+            || self.largest_memtable_bytes() > WAIT_ABOVE_BYTES && self.write_buffer_bytes < u64::MAX
+        {
+            self.lifecycle.check()?;
+            self.lifecycle.wake_maintenance();
+            std::thread::sleep(MEMORY_POLL_INTERVAL);
+        }
+        Ok(self.writer.lock())
+    }
+
+    /// Writes changes to the trees that `boundary` assigns them to, and makes that the boundary for readers.
+    pub(super) fn write(
+        &self,
+        writer: &Writer,
+        changes: &[Change],
+        boundary: Boundary,
+    ) -> Result<(), EngineError> {
+        let mut batch = OwnedWriteBatch::with_capacity(self.database.clone(), changes.len());
+        let mut written: Vec<&Tree> = Vec::new();
+        for change in changes {
+            let tree = self.tree_of(change.space(), change.key(), &boundary);
+            // Copied, so that a small value does not retain the large buffer that it was received in.
+            match change {
+                Change::Put { key, value, .. } => batch.insert(&tree.keyspace, key.as_ref(), value.as_ref()),
+                Change::Remove { key, .. } => batch.remove(&tree.keyspace, key.as_ref()),
+            }
+            if !written.iter().any(|known| std::ptr::eq(*known, tree)) {
+                written.push(tree);
+            }
+        }
+        self.sync(writer, batch, &written, boundary).map_err(|error| {
+            self.lifecycle.set_broken();
+            EngineError::Broken(error.to_string())
+        })?;
+        self.committed_bytes.fetch_add(changes.iter().map(Change::len_bytes).sum::<usize>() as u64, Relaxed);
+        if self.needs_flush() {
+            self.lifecycle.wake_maintenance();
+        }
+        Ok(())
+    }
+
+    fn sync(
+        &self,
+        _: &Writer,
+        batch: OwnedWriteBatch,
+        written: &[&Tree],
+        boundary: Boundary,
+    ) -> Result<(), fjall::Error> {
+        if batch.is_empty() {
+            return Ok(());
+        }
+        let (journal, seqno) = (self.last_sync.journal(), self.database.seqno());
+        batch.durability(Some(PersistMode::SyncData)).commit()?;
+        *self.view.write() = Arc::new(View { snapshot: self.database.snapshot(), boundary });
+        self.last_sync.record(journal, seqno, written.iter().map(|tree| tree.id()));
+        written.iter().for_each(|tree| tree.update_memtable_bytes());
+        Ok(())
+    }
+
+    /// Commits a [marker](Tree::mark) to each of these trees. Returns `false` if the writer lock was not available.
+    pub(super) fn mark(&self, trees: &[&Tree]) -> Result<bool, fjall::Error> {
+        let Some(writer) = self.writer.try_lock_for(LOCK_TIMEOUT) else { return Ok(false) };
+        let mut batch = OwnedWriteBatch::with_capacity(self.database.clone(), trees.len());
+        trees.iter().for_each(|tree| tree.mark(&mut batch));
+        let boundary = self.view.read().boundary.clone();
+        self.sync(&writer, batch, trees, boundary).map(|()| true)
+    }
+
+    /// Bytes in memory that have yet to be written as tables.
+    pub(super) fn memtable_bytes(&self) -> u64 {
+        self.active_memtable_bytes() + self.flushing_bytes.load(Relaxed)
+    }
+
+    fn active_memtable_bytes(&self) -> u64 {
+        self.trees().map(|tree| tree.memtable_bytes.load(Relaxed)).sum()
+    }
+
+    fn largest_memtable_bytes(&self) -> u64 {
+        self.trees().map(|tree| tree.memtable_bytes.load(Relaxed)).max().unwrap_or(0)
+    }
+
+    fn needs_flush(&self) -> bool {
+        self.active_memtable_bytes() > self.write_buffer_bytes.saturating_mul(FLUSH_ABOVE_BUFFERS)
+            || self.largest_memtable_bytes() > self.write_buffer_bytes.saturating_mul(2).min(FLUSH_ABOVE_BYTES)
+    }
+
+    /// The tree to flush now, if any. All trees share one memory budget, and flushing the largest memtable makes the fewest tables.
+    pub(super) fn next_flush(&self) -> Option<&Tree> {
+        if !self.needs_flush() {
+            return None;
+        }
+        // Flushing tiny memtables does not help while a large one waits for its tree to be compacted.
+        let bytes_min = self.largest_memtable_bytes() / 16;
+        let trees = self.trees().filter(|tree| tree.memtable_bytes.load(Relaxed) > bytes_min);
+        trees.filter(|tree| accepts_flush(tree)).max_by_key(|tree| tree.memtable_bytes.load(Relaxed))
+    }
+
+    /// Writes a tree's memtable as a table. Returns `false` if that is not possible now.
+    pub(super) fn flush(&self, tree: &Tree) -> Result<bool, fjall::Error> {
+        if tree.id() == self.space(Space::Meta).id() {
+            return self.release();
+        }
+        let flush_lock = tree.keyspace.tree.get_flush_lock();
+        let Some(writer) = self.writer.try_lock_for(LOCK_TIMEOUT).filter(|_| accepts_flush(tree)) else {
+            return Ok(false);
+        };
+        self.last_sync.forget(tree.id());
+        let bytes = tree.keyspace.tree.rotate_memtable().map_or(0, |memtable| memtable.size());
+        self.flushing_bytes.fetch_add(bytes, Relaxed);
+        tree.update_memtable_bytes();
+        drop(writer);
+        tree.keyspace.tree.flush(&flush_lock, self.watermark())?;
+        self.flushing_bytes.fetch_sub(bytes, Relaxed);
+        self.lifecycle.wake_compactors();
+        Ok(true)
+    }
+
+    /// Makes fjall raise the [watermark](Store::watermark), free replaced tables and flushed memtables, start a new journal if one is
+    /// due, and delete flushed journals. It does all of that only when it flushes a keyspace itself, so this has it flush
+    /// [`Space::Meta`]. Returns `false` if that is not possible now.
+    pub(super) fn release(&self) -> Result<bool, fjall::Error> {
+        let meta = self.space(Space::Meta);
+        if !accepts_flush(meta) || !self.mark(&[meta])? {
+            return Ok(false);
+        }
+        meta.memtable_bytes.store(0, Relaxed);
+        meta.keyspace.rotate_memtable().map(|_| true)
+    }
+
+    /// No snapshot reads the store as of a sequence number below this one.
+    pub(super) fn watermark(&self) -> SeqNo {
+        self.database.supervisor.snapshot_tracker.get_seqno_safe_to_gc()
+    }
+
+    /// Converts a failed read. If stored data is corrupt, the engine is broken, and the next start verifies all tables.
+    fn unreadable(&self, error: &fjall::Error) -> EngineError {
+        if is_damage(error) && self.lifecycle.set_broken() {
+            tracing::error!(%error, "stored data cannot be read; all of it is checked at the next start");
+            damage::note(&self.directory, &format!("stored data could not be read: {error}"));
+        }
+        EngineError::Read(error.to_string())
+    }
+}
+
+/// Whether another flush keeps a tree below the limits at which fjall blocks commits.
+fn accepts_flush(tree: &Tree) -> bool {
+    tree.keyspace.tree.l0_run_count() < LEVEL_0_RUNS_MAX && tree.keyspace.sealed_memtable_count() < 2
+}

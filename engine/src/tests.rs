@@ -1,0 +1,320 @@
+//! Disk space, shards and the split, measured by the files on disk.
+
+use crate::inspection::journals;
+use crate::layout::{Boundary, SHARDS};
+use crate::{Advice, Change, Engine, EngineError, FjallEngine, FjallOptions, Live, ScanRange, Space};
+use bytes::Bytes;
+use std::collections::BTreeMap;
+use std::fs;
+use std::ops::{ControlFlow, Range, RangeInclusive};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::{Duration, Instant};
+
+const TIMEOUT: Duration = Duration::from_secs(120);
+
+/// An engine and the data that it must contain.
+struct Model {
+    engine: FjallEngine,
+    data: BTreeMap<Bytes, Bytes>,
+    may_split: bool,
+    directory: PathBuf,
+}
+
+fn mix(number: u64) -> u64 {
+    xxhash_rust::xxh3::xxh3_64(&number.to_be_bytes())
+}
+
+fn key(number: u64) -> Bytes {
+    [mix(number).to_be_bytes(), number.to_be_bytes()].concat().into()
+}
+
+/// A value that does not compress.
+fn noise(seed: u64, bytes: usize) -> Bytes {
+    (0..).flat_map(|word| mix(mix(seed) ^ word).to_be_bytes()).take(bytes).collect()
+}
+
+fn open(directory: &Path) -> Result<FjallEngine, EngineError> {
+    FjallEngine::open(directory, &FjallOptions { write_buffer_bytes: 1 << 20, ..FjallOptions::default() })
+}
+
+fn directory_bytes(directory: &Path) -> u64 {
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
+    let bytes = |entry: fs::DirEntry| {
+        entry.metadata().map_or(0, |file| if file.is_dir() { directory_bytes(&entry.path()) } else { file.len() })
+    };
+    entries.map(bytes).sum()
+}
+
+impl Model {
+    fn new(place: &Path, may_split: bool) -> Self {
+        let directory = place.join("data");
+        let model = Self { engine: open(&directory).unwrap(), data: BTreeMap::new(), may_split, directory };
+        if may_split {
+            model.until("the store is split", Self::is_split);
+        }
+        model
+    }
+
+    fn reopen(self) -> Self {
+        drop(self.engine);
+        Self { engine: open(&self.directory).unwrap(), ..self }
+    }
+
+    fn is_split(&self) -> bool {
+        self.engine.store().view().boundary == Boundary::End
+    }
+
+    /// Writes keys, or deletes those for which `value` returns `None`.
+    fn write(&mut self, numbers: impl IntoIterator<Item = u64>, value: impl Fn(u64) -> Option<Bytes>) {
+        let change = |number| match value(number) {
+            Some(value) => {
+                self.data.insert(key(number), value.clone());
+                Change::Put { space: Space::Data, key: key(number), value }
+            }
+            None => {
+                self.data.remove(&key(number));
+                Change::Remove { space: Space::Data, key: key(number) }
+            }
+        };
+        let changes: Vec<Change> = numbers.into_iter().map(change).collect();
+        changes.chunks(256).for_each(|changes| self.engine.commit(changes).unwrap());
+    }
+
+    fn live(&self, tokens: RangeInclusive<u64>) -> Live {
+        let range = ScanRange::tokens(*tokens.start(), *tokens.end());
+        let entries = self.data.range::<Bytes, _>(range.bounds().unwrap());
+        entries.fold(Live::default(), |live, (key, value)| Live {
+            items: live.items + 1,
+            bytes: live.bytes + (key.len() + value.len()) as u64,
+        })
+    }
+
+    fn advise(&self) {
+        let data = |tokens| self.live(tokens);
+        self.engine.advise(&Advice {
+            data: &data,
+            hints: Live::default(),
+            reserve_bytes: 0,
+            may_split: self.may_split,
+        });
+    }
+
+    fn table_bytes(&self) -> u64 {
+        directory_bytes(&self.directory.join("keyspaces"))
+    }
+
+    fn until(&self, what: &str, condition: impl Fn(&Self) -> bool) {
+        let started = Instant::now();
+        while !condition(self) {
+            assert!(started.elapsed() < TIMEOUT, "timed out until {what}: {:?}", self.engine.usage());
+            self.advise();
+            std::thread::sleep(Duration::from_millis(50));
+        }
+    }
+
+    fn verify(&self, numbers: Range<u64>) {
+        for key in numbers.map(key) {
+            assert!(self.engine.get(Space::Data, &key).unwrap().as_ref() == self.data.get(&key), "{key:?}");
+        }
+        let page = self.engine.scan(Space::Data, &ScanRange::everything(), usize::MAX, usize::MAX).unwrap();
+        assert!(page.items.iter().map(|(key, value)| (key, value)).eq(&self.data), "a scan differs");
+    }
+}
+
+#[test]
+fn deleted_data_leaves_the_disk_and_does_not_return() {
+    for may_split in [false, true] {
+        let place = tempfile::tempdir().unwrap();
+        let mut model = Model::new(place.path(), may_split);
+        model.write(0..6000, |number| Some(noise(number, 4000)));
+        model.write((0..6000).filter(|number| number % 4 > 0), |_| None);
+        let live_bytes = model.live(0..=u64::MAX).bytes;
+        model.until("three quarters are freed", |model| model.table_bytes() < live_bytes * 3 / 2);
+        let mut model = model.reopen();
+        model.verify(0..6000);
+        model.write(0..6000, |_| None);
+        model.until("all is freed", |model| model.table_bytes() < 1 << 20);
+        assert_eq!(model.engine.usage().shards, if may_split { SHARDS as u64 } else { 0 });
+        model.reopen().verify(0..6000);
+    }
+}
+
+#[test]
+fn compression_does_not_hide_garbage() {
+    let place = tempfile::tempdir().unwrap();
+    let mut model = Model::new(place.path(), true);
+    model.write(0..4000, |number| Some(noise(number, 4000).repeat(4).into()));
+    let bytes_before = model.table_bytes();
+    model.write((0..4000).filter(|number| number % 3 > 0), |_| None);
+    assert!(bytes_before < model.live(0..=u64::MAX).bytes, "the tables are smaller than the remaining data");
+    model.until("the deleted values are freed", |model| model.table_bytes() < bytes_before / 2);
+    model.verify(0..4000);
+}
+
+#[test]
+fn a_tree_without_garbage_reports_none() {
+    for (keys, value_bytes) in [(60_000, 20), (6000, 1000), (300, 20_000)] {
+        let place = tempfile::tempdir().unwrap();
+        let mut model = Model::new(place.path(), false);
+        model.write(0..keys, |number| Some(noise(number, value_bytes)));
+        let (store, tree) = (model.engine.store(), model.engine.store().space(Space::Data));
+        assert!(store.flush(tree).unwrap());
+        model.advise();
+        assert_eq!(tree.garbage_bytes().unwrap(), 0, "values of {value_bytes} bytes");
+        assert!(tree.full_compaction_bytes() >= tree.keyspace.disk_space() * 9 / 10);
+    }
+}
+
+#[test]
+fn delivered_hints_leave_the_disk() {
+    let place = tempfile::tempdir().unwrap();
+    let model = Model::new(place.path(), false);
+    for number in 0..100 {
+        let put = Change::Put { space: Space::Hints, key: key(number), value: noise(number, 100_000) };
+        model.engine.commit(&[put]).unwrap();
+    }
+    let removals: Vec<_> =
+        (0..100).map(|number| Change::Remove { space: Space::Hints, key: key(number) }).collect();
+    model.engine.commit(&removals).unwrap();
+    model.until("the hints are freed", |model| model.table_bytes() < 1 << 20);
+}
+
+#[test]
+fn a_frozen_range_survives_the_split_and_holds_its_space_until_it_is_dropped() {
+    let place = tempfile::tempdir().unwrap();
+    let mut model = Model::new(place.path(), false);
+    model.write(0..3000, |number| Some(noise(number, 4000)));
+    let (frozen, before) =
+        (model.engine.freeze(Space::Data, &ScanRange::everything()).unwrap(), model.data.clone());
+    model.may_split = true;
+    model.until("the store is split", Model::is_split);
+    model.write(0..3000, |_| None);
+    model.until("garbage is reported", |model| model.engine.usage().garbage_bytes > 0);
+    let mut expected = before.iter();
+    let mut compare = |key: &[u8], value: &[u8]| {
+        assert!(expected.next().is_some_and(|entry| (&entry.0[..], &entry.1[..]) == (key, value)));
+        ControlFlow::Continue(())
+    };
+    frozen.visit(None, &mut compare).unwrap();
+    assert!(expected.next().is_none() && frozen.get(&key(7)).unwrap() == Some(noise(7, 4000)));
+    drop(frozen);
+    model.until("the space is freed", |model| model.table_bytes() < 5 << 20);
+}
+
+#[test]
+fn the_split_preserves_concurrent_writes_and_resumes_after_restarts() {
+    const KEYS: u64 = 4000;
+    let place = tempfile::tempdir().unwrap();
+    let mut model = Model::new(place.path(), false);
+    model.write(0..KEYS, |number| Some(noise(number, 10_000)));
+    model.may_split = true;
+    let (mut round, mut restarts) = (0, 0);
+    while !model.is_split() {
+        model.advise();
+        round += 1;
+        // Small values, so that few rounds cannot shorten the split. Half of the keys keep theirs.
+        let numbers: Vec<u64> = (0..50).map(|index| mix(round * 50 + index) % (KEYS / 2)).collect();
+        model
+            .write(numbers, |number| (!mix(number + round).is_multiple_of(3)).then(|| noise(number + round, 100)));
+        if model.engine.store().view().boundary.complete_shards() > 4 * restarts + 1 {
+            (model, restarts) = (model.reopen(), restarts + 1);
+            model.verify(0..KEYS);
+        }
+    }
+    assert!(restarts > 0);
+    model.verify(0..KEYS);
+    let is_empty = |model: &Model| directory_bytes(&model.directory.join("keyspaces/1/tables")) == 0;
+    model.advise();
+    model.until("the single tree is empty", is_empty);
+    model.reopen().verify(0..KEYS);
+}
+
+#[test]
+fn reads_never_miss_a_key_that_the_split_is_moving() {
+    let place = tempfile::tempdir().unwrap();
+    let mut model = Model::new(place.path(), false);
+    model.write(0..2000, |number| Some(noise(number, 10_000)));
+    model.may_split = true;
+    model.advise();
+    while !model.is_split() {
+        model.verify(0..2000);
+    }
+}
+
+#[test]
+fn the_split_waits_for_its_callback() {
+    let place = tempfile::tempdir().unwrap();
+    let mut model = Model::new(place.path(), false);
+    model.engine = model.engine.before_split(Box::new(|| Err(std::io::Error::other("refused"))));
+    model.may_split = true;
+    model.until("the failure is reported", |model| model.engine.health().is_err());
+    assert!(model.engine.store().shards.get().is_none());
+}
+
+#[test]
+fn a_missing_shard_is_reported_as_corruption() {
+    let place = tempfile::tempdir().unwrap();
+    let mut model = Model::new(place.path(), true);
+    model.write(0..100, |number| Some(noise(number, 100)));
+    let (shard, aside) = (model.directory.join("keyspaces/9"), place.path().join("aside"));
+    drop(model.engine);
+    fs::rename(&shard, &aside).unwrap();
+    assert!(matches!(open(&model.directory), Err(EngineError::Damaged(_))));
+    fs::rename(&aside, &shard).unwrap();
+    model.engine = open(&model.directory).unwrap();
+    model.verify(0..100);
+    drop(model.engine);
+    fs::remove_dir_all(&shard).unwrap();
+    fs::remove_file(model.directory.join("shards")).unwrap();
+    assert!(matches!(open(&model.directory), Err(EngineError::Damaged(_))), "also without the list of shards");
+}
+
+#[test]
+fn scans_never_see_part_of_a_commit_while_tables_are_installed() {
+    let place = tempfile::tempdir().unwrap();
+    let (model, is_done) = (Model::new(place.path(), true), AtomicBool::new(false));
+    let (engine, store) = (&model.engine, model.engine.store());
+    std::thread::scope(|threads| {
+        threads.spawn(|| {
+            for round in 0..300_u64 {
+                let put = |number| Change::Put { space: Space::Data, key: key(number), value: key(round) };
+                engine.commit(&(0..64).map(put).collect::<Vec<_>>()).unwrap();
+            }
+            is_done.store(true, Relaxed);
+        });
+        threads.spawn(|| {
+            let trees = store.shards.get().unwrap().iter().cycle();
+            trees.take_while(|_| !is_done.load(Relaxed)).for_each(|tree| _ = store.flush(tree).unwrap());
+        });
+        while !is_done.load(Relaxed) {
+            let frozen = engine.freeze(Space::Data, &ScanRange::everything()).unwrap();
+            let values: Vec<_> = (0..64).chain([0]).map(|number| frozen.get(&key(number)).unwrap()).collect();
+            assert!(values.iter().all(|value| *value == values[0]), "part of a commit is visible");
+        }
+    });
+}
+
+#[test]
+fn journals_are_deleted_although_idle_trees_ended_in_deletions() {
+    for may_split in [false, true] {
+        let place = tempfile::tempdir().unwrap();
+        let mut model = Model::new(place.path(), may_split);
+        model.write(0..2000, |number| Some(noise(number, 4000)));
+        model.write(0..2000, |_| None);
+        model.until("the trees are compacted", |model| model.table_bytes() < 1 << 20);
+        let hint = |number| Change::Put { space: Space::Hints, key: key(number), value: key(number) };
+        model.engine.commit(&[hint(1), Change::Remove { space: Space::Hints, key: key(1) }]).unwrap();
+        drop(model.engine);
+        let options = FjallOptions { journal_bytes_max: 0, ..FjallOptions::default() };
+        model.engine = FjallEngine::open(&model.directory, &options).unwrap();
+        let value = Bytes::from(vec![1; 8 << 20]);
+        (0..20).for_each(|_| model.write([1], |_| Some(value.clone())));
+        model.until(
+            "one journal is left",
+            |model| matches!(journals(&model.directory).unwrap()[..], [newest] if newest > 0),
+        );
+        // No journal that the engine has deleted is reported as missing.
+        model.reopen().verify(0..2000);
+    }
+}
