@@ -27,6 +27,9 @@ pub struct Settings {
     /// Whether nodes use no TLS.
     #[serde(skip)]
     pub insecure: bool,
+    /// The data level that is requested.
+    #[serde(skip)]
+    pub data_level: Option<u32>,
 }
 
 /// The desired size of a ring, which can change while it runs.

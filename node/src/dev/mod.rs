@@ -13,7 +13,7 @@ mod supervisor;
 
 use anyhow::{Context, bail};
 use clap::Subcommand;
-use dynamo::ring::COPY_BYTES_PER_SECOND;
+use dynamo::ring::{COPY_BYTES_PER_SECOND, LEVEL_FIRST, LEVEL_NEWEST};
 use files::{Directory, RequestedSize, Settings};
 use std::path::PathBuf;
 
@@ -79,6 +79,9 @@ struct Run {
     /// Number of partitions of a new ring, a power of two.
     #[arg(long, default_value_t = 1024)]
     partitions: u32,
+    /// Data level to create the ring with or raise it to. It is never lowered. Default: the newest for a new ring.
+    #[arg(long, value_parser = clap::value_parser!(u32).range(i64::from(LEVEL_FIRST)..=i64::from(LEVEL_NEWEST)))]
+    data_level: Option<u32>,
     /// Bytes a second that each node sends, and receives, at most by copying.
     #[arg(long, default_value_t = COPY_BYTES_PER_SECOND)]
     max_bytes_per_second: u64,
@@ -138,6 +141,7 @@ async fn supervise(run: Run) -> anyhow::Result<()> {
         copy_bytes_per_second: run.max_bytes_per_second,
         acl_file: run.acl_file.map(std::path::absolute).transpose()?,
         insecure: run.insecure,
+        data_level: run.data_level,
     };
     let settings = directory.settings_or(settings)?;
     let kept = directory.wish();

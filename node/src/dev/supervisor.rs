@@ -136,7 +136,7 @@ impl Supervisor {
         let quorums = Quorums { n: wish.n, r: u8::try_from(r)?, w: u8::try_from(w)?, sloppy: true };
         let (nodes, partitions) = (u32::try_from(wish.nodes)?, PartitionCount::new(partitions)?);
         let desired = Desired::processes(cluster, NODE, nodes, partitions, quorums, copy_bytes_per_second);
-        Ok(Desired { delete_on_scale_in: true, ..desired })
+        Ok(Desired { delete_on_scale_in: true, level: self.settings.data_level, ..desired })
     }
 
     /// Starts and ends processes, so that as many run as the planner has decided. Returns whether they did already.
