@@ -24,13 +24,15 @@ pub const LEVEL_FIRST: u32 = 1;
 /// keys.
 pub const LEVEL_EXPIRING_FIELDS: u32 = 3;
 
-/// The level from which on nodes keep notes among clients' data that earlier ones would misread, such as keys that no client sees for
-/// commands that are under way between hash slots, and remove those that are [needless](crate::object::Object::needless_notes). Until
-/// the next release, whatever needs other notes may be gated by it, too.
+/// The level from which nodes store internal keys that earlier releases would misread, such as those of commands in flight between hash
+/// slots, and remove [needless](crate::object::Object::needless_notes) entries of version vectors.
 pub const LEVEL_NOTES: u32 = 4;
 
+/// The level from which nodes split their stores into shards. Until the next release, other new formats may use it too.
+pub const LEVEL_SHARDS: u32 = 5;
+
 /// The highest level that this version can read.
-pub const LEVEL_NEWEST: u32 = LEVEL_NOTES;
+pub const LEVEL_NEWEST: u32 = LEVEL_SHARDS;
 
 /// One version of the placement of a cluster's partitions.
 #[derive(Clone, Debug, PartialEq, Eq)]

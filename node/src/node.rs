@@ -9,7 +9,7 @@ use crate::peers::{FRAME_BYTES_MAX, PeerService, Peers, split_protocols};
 use crate::replica::{self, Overlay, Overlays, READ_LEASE_TERM, Replica, WallClock};
 use crate::ring_state::RingState;
 use crate::server;
-use crate::storage::{ActorIds, Committer, Engine, EngineError, Space, now_ms};
+use crate::storage::{ActorIds, Committer, DiskMetrics, Engine, EngineError, Space, now_ms};
 use crate::sync::{AntiEntropy, Delivery, Filling, Puller, Unlisted};
 use crate::tls::Tls;
 use crate::tombstones::{Collector, sweep_collections};
@@ -227,6 +227,7 @@ fn start_background(coordinator: &Coordinator, stop: &CancellationToken) -> Join
         start(tls.clone().follow().boxed());
     }
     start(peers.clone().follow_ring().boxed());
+    start(coordinator.parts.replica.clone().advise_engine(limits.disk_reserve_bytes).boxed());
     start(filling.clone().run().boxed());
     start(anti_entropy.clone().run().boxed());
     start(Unlisted::new(puller.clone()).run().boxed());
@@ -274,6 +275,7 @@ async fn serve(
     let acl = parts.acl.clone();
     registry.register_collector(Box::new(acl.clone()));
     registry.register_collector(Box::new(parts.replica.committer().stats().clone()));
+    registry.register_collector(Box::new(DiskMetrics(parts.replica.engine().clone())));
     registry.register_collector(Box::new(NodeMetrics(coordinator.clone())));
     let front = Arc::new(FrontMetrics::new(coordinator.limits()));
     let store = Arc::new(coordinator.clone());

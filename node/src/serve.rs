@@ -140,6 +140,7 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
     let Some((directory, engine)) = usable_volume(&arguments, &options, tls.as_ref(), &shutdown).await? else {
         return Ok(());
     };
+    let engine = engine.before_split(directory.before_split());
     let resources = Resources::open(Arc::new(engine), &limits, tls).context("starting storage")?;
     let ring = arguments.ring_file.as_deref().and_then(read_ring);
     let identity = Identity {

@@ -332,7 +332,13 @@ impl Counters {
     /// Counts of one of `count` partitions.
     #[must_use]
     pub fn of(&self, partition: u32, count: PartitionCount) -> Sum {
-        Sum::over(self.slots.get(slots(partition, count)).unwrap_or_default())
+        self.of_slots(slots(partition, count))
+    }
+
+    /// Counts of a range of hash slots.
+    #[must_use]
+    pub fn of_slots(&self, slots: Range<usize>) -> Sum {
+        Sum::over(self.slots.get(slots).unwrap_or_default())
     }
 
     /// Counts of everything.

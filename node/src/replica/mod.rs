@@ -11,6 +11,7 @@ mod actors;
 mod ahead;
 mod changes;
 mod counters;
+mod disk_space;
 mod flushed;
 mod forget;
 #[cfg(test)]

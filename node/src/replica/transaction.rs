@@ -5,7 +5,7 @@
 //! like what comes from any other replica, but only once the batch is decided; until then its keys are not read here.
 
 use super::{Objects, RecordChange, Replica, ReplicaError, Weight, storage_key, token_and_key};
-use crate::storage::{EngineError, ScanRange, Space, Submitted};
+use crate::storage::{EngineError, Purpose, ScanRange, Space, Submitted};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::{CodecError, Object};
@@ -114,7 +114,7 @@ impl Replica {
                     }
                     Err(promised) => Ok((Vec::new(), Answer::Refused(promised))),
                 };
-                self.change_record(slot, Some(placement_epoch), 0, promise).await
+                self.change_record(slot, Some(placement_epoch), (Purpose::Data, 0), promise).await
             }
             Message::Read { ballot, decided, keys } => {
                 self.announced_flushes().wait(keys.iter().map(key_of)).await;
@@ -164,6 +164,7 @@ impl Replica {
         placement_epoch: u64,
     ) -> Result<(Answer, Option<Submitted>), ReplicaError> {
         let bytes = proposal.items.iter().chain(&proposal.before).map(bytes_of).sum();
+        let purpose = self.purpose_of_proposal(&proposal)?;
         let accept = |record: &mut Record| {
             for (key, hash) in keys {
                 if self.own_copy(key)?.hash != *hash {
@@ -177,7 +178,7 @@ impl Replica {
                 Err(Rejection::Lacks(_)) => Err(ReplicaError::Undecided),
             }
         };
-        self.change_record(slot, Some(placement_epoch), bytes, accept).await
+        self.change_record(slot, Some(placement_epoch), (purpose, bytes), accept).await
     }
 
     /// Keys whose present objects have to come with a proposal: see [`Record::lacks`].
@@ -202,13 +203,13 @@ impl Replica {
         if !self.committer().has_room() && self.records.look(slot, Record::undecided)? == Some(id) {
             items.clear();
         }
-        let bytes = items.iter().map(bytes_of).sum();
+        let (purpose, bytes) = (self.purpose_of_items(&items)?, items.iter().map(bytes_of).sum());
         let decide = |record: &mut Record| {
             let own = record.decide(id);
             Ok((if own.is_empty() { items } else { own }, ()))
         };
         // The sync is not awaited: a quorum has the batch durably, in its records.
-        self.change_record(slot, None, bytes, decide).await.map(drop)
+        self.change_record(slot, None, (purpose, bytes), decide).await.map(drop)
     }
 
     /// Changes a record, and merges what that returns into the objects, in one commit.
@@ -216,13 +217,13 @@ impl Replica {
         &self,
         slot: u16,
         placement_epoch: Option<u64>,
-        bytes: usize,
+        (purpose, bytes): (Purpose, usize),
         change: impl FnOnce(&mut Record) -> Result<(Vec<Item>, R), ReplicaError>,
     ) -> Result<(R, Option<Submitted>), ReplicaError> {
         // With a full disk, ballots still begin, so that their transactions read, and what was accepted in time is applied.
         let reservation = match bytes == 0 && !self.committer().has_room() {
             true => self.committer().reserve_control().await,
-            false => self.committer().reserve(bytes + RECORD_BYTES).await?,
+            false => self.committer().reserve_for(purpose, bytes + RECORD_BYTES).await?,
         };
         let (mut weights, mut newest, mut is_decided, mut has_ended) = (Vec::new(), Vec::new(), false, false);
         let mut keys = Vec::new();

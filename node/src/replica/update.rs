@@ -3,7 +3,7 @@
 
 use super::{ANYWHERE, Replica, ReplicaError, Weight, next_within, storage_key};
 use crate::fault_injection;
-use crate::storage::Submitted;
+use crate::storage::{Purpose, Submitted};
 use annulus_redis::store::{Causality, Write};
 use bytes::Bytes;
 use dynamo::hlc::{Clock, Hlc, Span};
@@ -50,8 +50,24 @@ impl Replica {
         incoming: Bytes,
         placement_epoch: u64,
     ) -> Result<Option<Submitted>, ReplicaError> {
-        let reservation = self.committer().reserve(key.len() + incoming.len()).await?;
+        self.merge_for(Purpose::Data, token, key, incoming, placement_epoch).await
+    }
+
+    /// Like [`Replica::merge`], with the purpose that a live object has if the disk is full.
+    ///
+    /// # Errors
+    /// [`ReplicaError`]; nothing was stored.
+    pub async fn merge_for(
+        &self,
+        purpose: Purpose,
+        token: Token,
+        key: &[u8],
+        incoming: Bytes,
+        placement_epoch: u64,
+    ) -> Result<Option<Submitted>, ReplicaError> {
         let object = Object::decode(incoming.clone())?;
+        let purpose = self.purpose_of_object(key, &object, purpose);
+        let reservation = self.committer().reserve_for(purpose, key.len() + incoming.len()).await?;
         let ((), submitted) = self.objects.update(storage_key(token, key), reservation, |current| {
             self.admit(token, placement_epoch)?;
             let Some((encoded, [before, after])) = self.merged(token, key, current, incoming, &object)? else {
@@ -140,7 +156,8 @@ impl Replica {
         transactions: Transactions,
         span: Span,
     ) -> Result<(Coordinated, Submitted), ReplicaError> {
-        let reservation = self.committer().reserve(write_bytes(key, write)).await?;
+        let purpose = if write.payload == Payload::Tombstone { Purpose::Deletion } else { Purpose::Data };
+        let reservation = self.committer().reserve_for(purpose, write_bytes(key, write)).await?;
         // What is written in spite of an undecided batch is to stay, even if that batch is decided later.
         let undecided = match transactions {
             Transactions::Ignored => self.undecided_timestamp(token, key)?,

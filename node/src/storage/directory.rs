@@ -1,11 +1,15 @@
 //! Whose data a directory holds, and that one process alone uses it.
 
+use annulus_engine::BeforeSplit;
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
 use uuid::Uuid;
 
+/// The format that every release reads.
 const FORMAT: &str = "annulus data 1";
+/// The format of a store with shards. Earlier releases refuse it: they would not find the data in the shards.
+const FORMAT_SHARDED: &str = "annulus data 2";
 /// Where data that was given up is until it is removed.
 const GIVEN_UP: &str = "given-up";
 
@@ -38,7 +42,7 @@ pub enum DirectoryError {
     #[error("{0} is in use by another process; every node needs a data directory of its own")]
     InUse(PathBuf),
     /// It was written in another format.
-    #[error("{path} says \"{found}\"; this version reads \"{FORMAT}\"")]
+    #[error("{path} says \"{found}\"; this version reads \"{FORMAT}\" and \"{FORMAT_SHARDED}\"")]
     Format {
         /// The file that says so.
         path: PathBuf,
@@ -65,7 +69,7 @@ impl DataDirectory {
         let lock = lock(directory)?;
         let format = directory.join("format");
         match read(&format)? {
-            Some(found) if found == FORMAT => {}
+            Some(found) if found == FORMAT || found == FORMAT_SHARDED => {}
             Some(found) => return Err(DirectoryError::Format { path: format, found }),
             None if directory.join("data").exists() => return Err(DirectoryError::Damaged { path: format }),
             None => write_durably(&format, FORMAT)?,
@@ -96,7 +100,19 @@ impl DataDirectory {
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(failed("renaming", &data)(error)),
             _ => sync_directory(&self.directory)?,
         }
-        remove(&aside)
+        remove(&aside)?;
+        write_durably(&self.directory.join("format"), FORMAT)
+    }
+
+    /// A callback for the engine that makes earlier releases refuse this directory.
+    #[must_use]
+    pub fn before_split(&self) -> BeforeSplit {
+        let path = self.directory.join("format");
+        let mark = move || match read(&path)? {
+            Some(found) if found == FORMAT_SHARDED => Ok(()),
+            _ => write_durably(&path, FORMAT_SHARDED),
+        };
+        Box::new(move || mark().map_err(std::io::Error::other))
     }
 
     /// Identity of the data in it.
@@ -246,10 +262,20 @@ mod tests {
     }
 
     #[test]
+    fn a_split_store_has_a_new_format_until_the_directory_is_renewed() {
+        let place = tempfile::tempdir().unwrap();
+        let format = || read(&place.path().join("format")).unwrap().unwrap();
+        DataDirectory::open(place.path()).unwrap().before_split()().unwrap();
+        assert_eq!(format(), FORMAT_SHARDED);
+        DataDirectory::open(place.path()).unwrap().renew().unwrap();
+        assert_eq!(format(), FORMAT);
+    }
+
+    #[test]
     fn a_later_format_is_refused() {
         let place = tempfile::tempdir().unwrap();
         drop(DataDirectory::open(place.path()).unwrap());
-        fs::write(place.path().join("format"), "annulus data 2\n").unwrap();
+        fs::write(place.path().join("format"), "annulus data 3\n").unwrap();
         assert!(matches!(DataDirectory::open(place.path()), Err(DirectoryError::Format { .. })));
     }
 }

@@ -1,38 +1,47 @@
-//! Keeps the engine from ever meeting a full disk.
+//! Keeps the engine from ever meeting a full disk, and keeps the ways out of a full disk open.
 //!
-//! An engine that runs out of space in the midst of a flush or compaction can only be opened anew, and then meets the
-//! same full disk. So writes stop while there is still room for its background work, and reads go on.
+//! An engine that runs out of space during a flush or compaction must be reopened, and then meets the same full disk. So new data is
+//! refused while a reserve is still free. The reserve is shared in this order:
+//!
+//! | refused when less than this part of the reserve is free | |
+//! |---|---|
+//! | all | new data |
+//! | 3/4 | data that was admitted before the disk became full |
+//! | 1/2 | rebalancing |
+//! | 3/8 | deletions |
+//! | 1/4 | removals and the node's own records |
 
 use super::error::StorageError;
-use annulus_engine::{DiskSpace, Engine};
+use annulus_engine::{DiskSpace, Engine, EngineError};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// With so many bytes above the reserve nothing fills a disk within `PLENTY_FOR`, and the file system is not asked again.
+/// With this many bytes above the reserve, nothing fills the disk within `PLENTY_FOR`, so the file system is not queried meanwhile.
 const PLENTY_BYTES: u64 = 1 << 30;
 const PLENTY_FOR: Duration = Duration::from_millis(100);
 
-/// After a large write was refused, no more than this part of the reserve has to be free besides it.
-const WANTED_PART: u64 = 8;
+/// After a large write has filled the disk, at most one part in this many of the reserve must be free in addition to the reserve.
+const WANTED_DIVISOR: u64 = 8;
 
-/// What a write is for.
+/// What a write is for. It matters only while the disk is full.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Purpose {
-    /// A client's or another member's data.
+pub enum Purpose {
+    /// New data.
     Data,
-    /// Removals and the node's own small records, which free space or are needed to: they may use three quarters of
-    /// the reserve.
-    Upkeep,
+    /// Data without which a partition cannot move: objects that a new replica lacks, and undecided transactions.
+    Rebalancing,
+    /// A change that does not add live data.
+    Deletion,
 }
 
 pub(super) struct DiskGuard {
     engine: Arc<dyn Engine>,
     bytes_reserved: u64,
-    /// So many bytes were refused, and have to be free above the reserve before more is let in. Zero: there is room.
+    /// Bytes that must be free above the reserve before new data is admitted again. Zero: the disk is not full.
     bytes_wanted: AtomicU64,
-    /// Until when there is room in any case.
+    /// Until when the disk is known to have space.
     plenty_until: Mutex<Option<Instant>>,
 }
 
@@ -40,44 +49,65 @@ impl DiskGuard {
     pub(super) fn new(engine: Arc<dyn Engine>, bytes_reserved: u64) -> Self {
         let guard =
             Self { engine, bytes_reserved, bytes_wanted: AtomicU64::new(0), plenty_until: Mutex::default() };
-        let _ = guard.check(Purpose::Data, 0);
+        let _ = guard.update(0);
         guard
     }
 
-    /// Decides about a write that is not queued yet. Costs one atomic load while there is room.
-    pub(super) fn admit(&self) -> Result<(), StorageError> {
-        match self.bytes_wanted.load(Ordering::Relaxed) {
-            0 => Ok(()),
-            bytes => self.check(Purpose::Data, bytes),
-        }
+    /// Admits a write to the queue. Costs one atomic load unless the disk is full.
+    pub(super) fn admit(&self, purpose: Purpose) -> Result<(), StorageError> {
+        let full = match self.bytes_wanted.load(Ordering::Relaxed) {
+            0 => return Ok(()),
+            bytes => self.update(bytes),
+        };
+        full.or_else(|error| match purpose {
+            Purpose::Data => Err(error),
+            Purpose::Rebalancing => require(self.engine.disk(), 0, self.bytes_reserved / 2),
+            Purpose::Deletion => require(self.engine.disk_for_deletions(), 0, self.bytes_reserved / 8 * 3),
+        })
     }
 
-    /// Decides about a batch that is to be committed now.
-    pub(super) fn check(&self, purpose: Purpose, bytes: u64) -> Result<(), StorageError> {
+    /// Checks a batch before it is committed. `has_data`: it contains a write that was admitted as [`Purpose::Data`].
+    ///
+    /// The batch that fills the disk is still committed: refusing it would fail every write that is queued behind it.
+    pub(super) fn check(&self, has_data: bool, bytes: u64) -> Result<(), StorageError> {
+        self.update(bytes).or_else(|error| match has_data {
+            true => require(self.engine.disk(), bytes, self.bytes_reserved / 4 * 3).map_err(|_| error),
+            false => require(self.engine.disk_for_deletions(), bytes, self.bytes_reserved / 4),
+        })
+    }
+
+    /// Whether new data is refused. It queries the disk, since no commit may have done so recently.
+    pub(super) fn is_full(&self) -> bool {
+        self.update(self.bytes_wanted.load(Ordering::Relaxed)).is_err()
+    }
+
+    /// Records whether this many bytes fit above the reserve, and fails if they do not.
+    fn update(&self, bytes: u64) -> Result<(), StorageError> {
         if self.plenty_until.lock().is_some_and(|until| Instant::now() < until) {
             return Ok(());
         }
-        // A file system that does not answer is the engine's to fail on.
-        let Ok(DiskSpace { bytes_free, .. }) = self.engine.disk() else { return Ok(()) };
-        let left = bytes_free.saturating_sub(bytes);
-        let plenty = left >= self.bytes_reserved + PLENTY_BYTES;
-        *self.plenty_until.lock() = plenty.then(|| Instant::now() + PLENTY_FOR);
-        let bytes = bytes.clamp(1, self.bytes_reserved / WANTED_PART + 1);
-        if left < self.bytes_reserved {
-            self.bytes_wanted.fetch_max(bytes, Ordering::Relaxed);
-        } else if bytes >= self.bytes_wanted.load(Ordering::Relaxed) {
+        let disk = self.engine.disk();
+        let is_plenty =
+            |disk: &DiskSpace| disk.bytes_free.saturating_sub(bytes) >= self.bytes_reserved + PLENTY_BYTES;
+        *self.plenty_until.lock() = disk.as_ref().is_ok_and(is_plenty).then(|| Instant::now() + PLENTY_FOR);
+        let fits = require(disk, bytes, self.bytes_reserved);
+        let wanted = bytes.clamp(1, self.bytes_reserved / WANTED_DIVISOR + 1);
+        if fits.is_err() {
+            self.bytes_wanted.fetch_max(wanted, Ordering::Relaxed);
+        } else if wanted >= self.bytes_wanted.load(Ordering::Relaxed) {
             self.bytes_wanted.store(0, Ordering::Relaxed);
         }
-        let bytes_reserved = match purpose {
-            Purpose::Data => self.bytes_reserved,
-            Purpose::Upkeep => self.bytes_reserved / 4,
-        };
-        if left < bytes_reserved { Err(StorageError::DiskFull { bytes_free, bytes_reserved }) } else { Ok(()) }
+        fits
     }
+}
 
-    /// Looks by itself: while nothing is written, no commit does.
-    pub(super) fn is_full(&self) -> bool {
-        self.check(Purpose::Data, self.bytes_wanted.load(Ordering::Relaxed)).is_err()
+/// Fails if writing `bytes` would leave less than `bytes_reserved`. If the file system does not respond, the commit reports that.
+fn require(disk: Result<DiskSpace, EngineError>, bytes: u64, bytes_reserved: u64) -> Result<(), StorageError> {
+    match disk {
+        Ok(DiskSpace { bytes_free, .. }) if bytes_free.saturating_sub(bytes) < bytes_reserved => {
+            Err(StorageError::DiskFull { bytes_free, bytes_reserved })
+        }
+        _ => Ok(()),
     }
 }
 
@@ -86,36 +116,55 @@ mod tests {
     use super::*;
     use crate::storage::MemoryEngine;
 
-    #[test]
-    fn a_disk_with_plenty_of_room_is_not_asked_again_at_once() {
+    /// A guard with a reserve of 1,000 bytes, and a function that sets the free bytes of its disk.
+    fn guard(bytes_free: u64) -> (DiskGuard, impl Fn(u64)) {
         let engine = Arc::new(MemoryEngine::new());
-        let disk = |bytes_free| engine.set_disk(DiskSpace { bytes_free, bytes_total: 8 << 30 });
-        disk(4 << 30);
-        let guard = DiskGuard::new(engine.clone(), 1000);
+        let guarded = engine.clone();
+        let disk = move |bytes_free| engine.set_disk(DiskSpace { bytes_free, bytes_total: 8 << 30 });
+        disk(bytes_free);
+        (DiskGuard::new(guarded, 1000), disk)
+    }
+
+    #[test]
+    fn a_disk_with_plenty_of_space_is_not_queried_for_every_commit() {
+        let (guard, disk) = guard(4 << 30);
         disk(10);
-        assert!(guard.check(Purpose::Data, 1).is_ok());
+        assert!(guard.check(true, 1).is_ok());
         std::thread::sleep(PLENTY_FOR);
-        assert!(guard.check(Purpose::Data, 1).is_err(), "it has to be asked now and then");
+        assert!(guard.check(true, 1).is_err(), "it is queried periodically");
         disk(1500);
-        assert!(guard.check(Purpose::Data, 1).is_ok());
-        disk(900);
-        assert!(guard.check(Purpose::Data, 1).is_err(), "and always when there is little room");
+        assert!(guard.check(true, 1).is_ok());
+        disk(700);
+        assert!(guard.check(true, 1).is_err(), "and always when there is little space");
         disk(1500);
         assert!(!guard.is_full());
         disk(900);
         assert!(guard.is_full(), "also while nothing is written");
     }
 
-    /// Else others would be told that there is room, only to be refused.
+    /// Otherwise the node would report that it has space, and refuse the next write of that size.
     #[test]
-    fn what_did_not_fit_needs_as_much_room() {
-        let engine = Arc::new(MemoryEngine::new());
-        let disk = |bytes_free| engine.set_disk(DiskSpace { bytes_free, bytes_total: 8 << 30 });
-        disk(1050);
-        let guard = DiskGuard::new(engine.clone(), 1000);
-        assert!(guard.admit().is_ok() && guard.check(Purpose::Data, 100).is_err());
-        assert!(guard.check(Purpose::Upkeep, 1).is_ok() && guard.admit().is_err() && guard.is_full());
+    fn the_disk_stays_full_until_the_write_that_filled_it_would_fit() {
+        let (guard, disk) = guard(1050);
+        assert!(guard.admit(Purpose::Data).is_ok() && guard.check(true, 100).is_ok());
+        assert!(guard.check(false, 1).is_ok() && guard.admit(Purpose::Data).is_err() && guard.is_full());
         disk(1100);
-        assert!(guard.admit().is_ok() && !guard.is_full());
+        assert!(guard.admit(Purpose::Data).is_ok() && !guard.is_full());
+    }
+
+    #[test]
+    fn rebalancing_stops_before_deletions_and_deletions_before_removals() {
+        let (guard, disk) = guard(999);
+        for (bytes_free, accepted) in [(999, 4), (749, 3), (499, 2), (374, 1), (249, 0)] {
+            disk(bytes_free);
+            let outcomes = [
+                guard.check(false, 0),
+                guard.admit(Purpose::Deletion),
+                guard.admit(Purpose::Rebalancing),
+                guard.check(true, 0),
+                guard.admit(Purpose::Data),
+            ];
+            assert_eq!(outcomes.map(|outcome| outcome.is_ok()), [0, 1, 2, 3, 4].map(|rank| rank < accepted));
+        }
     }
 }

@@ -13,10 +13,11 @@ mod stats;
 
 pub use actor_ids::ActorIds;
 pub use annulus_engine::{
-    Change, DiskSpace, Engine, EngineError, FjallEngine, FjallOptions, Frozen, KEY_BYTES_MAX, MemoryEngine, Page,
-    ScanRange, Scanned, Space, Spaces, now_ms,
+    Advice, Change, DiskSpace, Engine, EngineError, FjallEngine, FjallOptions, Frozen, KEY_BYTES_MAX, Live,
+    MemoryEngine, Page, ScanRange, Scanned, Space, Spaces, now_ms,
 };
 pub use committer::{Committer, OnDurable, Reservation, Submitted};
 pub use directory::{DataDirectory, DirectoryError};
+pub use disk_guard::Purpose;
 pub use error::StorageError;
-pub use stats::StorageStats;
+pub use stats::{DiskMetrics, StorageStats};

@@ -1,10 +1,13 @@
-//! What the committer counts, for Prometheus: how long a durable write takes, and how many share a flush of the disk.
+//! Metrics of storage: the duration and size of commits, and the use of the disk.
 
+use annulus_engine::Engine;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
-use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::counter::{ConstCounter, Counter};
+use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::metrics::histogram::Histogram;
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Number of a distribution's bounds, each of which is twice the one before.
@@ -59,11 +62,62 @@ impl Collector for StorageStats {
             ("annulus_commit_duration_seconds", duration, &self.commit_seconds),
             ("annulus_commit_changes", "Changes in a batch", &self.batch_changes),
         ];
-        for (name, help, metric) in metrics {
-            metric.encode(encoder.encode_descriptor(name, help, None, metric.metric_type())?)?;
-        }
-        Ok(())
+        encode_all(&mut encoder, &metrics)
     }
+}
+
+/// How an engine uses its disk, read at each scrape.
+pub struct DiskMetrics(pub Arc<dyn Engine>);
+
+impl fmt::Debug for DiskMetrics {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("DiskMetrics")
+    }
+}
+
+impl Collector for DiskMetrics {
+    fn encode(&self, mut encoder: DescriptorEncoder) -> Result<(), fmt::Error> {
+        let usage = self.0.usage();
+        let gauge = |value: u64| ConstGauge::new(i64::try_from(value).unwrap_or(i64::MAX));
+        let metrics: [(&str, &str, &dyn EncodeMetric); 6] = [
+            (
+                "annulus_disk_used_bytes",
+                "Bytes of tables and journals on the disk",
+                &gauge(usage.table_bytes + usage.journal_bytes),
+            ),
+            ("annulus_disk_journal_bytes", "Bytes of journals on the disk", &gauge(usage.journal_bytes)),
+            (
+                "annulus_disk_garbage_bytes",
+                "Estimated bytes of deleted and overwritten data in tables",
+                &gauge(usage.garbage_bytes),
+            ),
+            (
+                "annulus_disk_reserved_bytes",
+                "Free bytes reserved for compaction and deletions, in addition to --disk-reserve-bytes",
+                &gauge(usage.reserved_bytes),
+            ),
+            (
+                "annulus_storage_shards",
+                "Complete shards: 0 below data level 5, and 16 once the store is split",
+                &gauge(usage.shards),
+            ),
+            (
+                "annulus_full_compactions",
+                "Compactions of a whole shard to free disk space",
+                &ConstCounter::new(usage.full_compactions),
+            ),
+        ];
+        encode_all(&mut encoder, &metrics)
+    }
+}
+
+fn encode_all(
+    encoder: &mut DescriptorEncoder,
+    metrics: &[(&str, &str, &dyn EncodeMetric)],
+) -> Result<(), fmt::Error> {
+    metrics.iter().try_for_each(|(name, help, metric)| {
+        metric.encode(encoder.encode_descriptor(name, help, None, metric.metric_type())?)
+    })
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@
 use super::pull::{PullError, Pulled, Puller};
 use super::span::{Span, sum_of_all};
 use crate::ring_state::Installed;
+use crate::storage::Purpose;
 use dynamo::preference::MemberIndex;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -20,6 +21,9 @@ use uuid::Uuid;
 const PAUSE_MAX: Duration = Duration::from_secs(16);
 /// After this time equal holders are compared all the same.
 const TRUSTED_MAX: Duration = Duration::from_secs(60);
+
+/// A round on a full disk transfers objects only to discard them, so the next one waits this many times as long as it took.
+const FULL_DISK_PAUSE_FACTOR: u32 = 20;
 
 /// Anti-entropy of a node.
 pub struct AntiEntropy {
@@ -72,9 +76,14 @@ impl AntiEntropy {
         let (mut pause, mut equal) = (self.pause, BTreeMap::new());
         loop {
             tokio::time::sleep(pause).await;
+            let started = Instant::now();
             // Under load something is always on its way; looking for it all the time would only add to the load.
             pause =
                 if self.round(&mut equal).await { (pause * 2).min(PAUSE_MAX.max(self.pause)) } else { self.pause };
+            let resume_at = Instant::now() + started.elapsed() * FULL_DISK_PAUSE_FACTOR;
+            while !self.puller.replica.committer().has_room() && Instant::now() < resume_at {
+                tokio::time::sleep(self.pause).await;
+            }
         }
     }
 
@@ -142,7 +151,7 @@ impl AntiEntropy {
             return Ok(true);
         }
         let spans = partitions.iter().map(|&partition| Span::of_partition(view, partition)).collect();
-        self.puller.pull(view, spans, member, |more| *pulled.lock() += more).await?;
+        self.puller.pull(view, spans, member, Purpose::Data, |more| *pulled.lock() += more).await?;
         Ok(false)
     }
 }

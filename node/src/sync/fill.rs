@@ -7,7 +7,7 @@ use super::pull::{Pulled, Puller};
 use super::span::Span;
 use crate::fault_injection;
 use crate::ring_state::Installed;
-use crate::storage::{Change, EngineError, Space, StorageError};
+use crate::storage::{Change, EngineError, Purpose, Space, StorageError};
 use annulus_proto::v1::{Moved, reply, request::Operation};
 use bytes::Bytes;
 use dynamo::preference::MemberIndex;
@@ -237,7 +237,10 @@ impl Filling {
             self.state.lock().asked.insert(first, holder);
             let spans =
                 moves.iter().map(|(partition, _)| Span::of_partition(&installed.view, *partition)).collect();
-            let pulled = self.puller.pull(&installed.view, spans, holder, |pulled| self.arrived(pulled)).await;
+            let pulled = self
+                .puller
+                .pull(&installed.view, spans, holder, Purpose::Rebalancing, |pulled| self.arrived(pulled))
+                .await;
             pulled.map_err(|error| format!("{}: {error}", installed.name(holder)))
         };
         for (members, need) in [(holders, *need), (others, others.len())] {

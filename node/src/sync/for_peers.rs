@@ -6,7 +6,7 @@ use super::span::{Span, check_lists, sum_of_all};
 use crate::peers::unreadable;
 use crate::replica::{Replica, token_and_key};
 use crate::ring_state::{Installed, RingState};
-use crate::storage::{ScanRange, Space};
+use crate::storage::{Purpose, ScanRange, Space};
 use annulus_proto::uuid_from;
 use annulus_proto::v1::{CompareReply, CompareRequest, ItemRange, PullReply, PullRequest, TakeReply, TakeRequest};
 use bytes::Bytes;
@@ -146,8 +146,11 @@ pub async fn take(puller: &Puller, request: TakeRequest) -> Result<TakeReply, St
     let sender = installed.view.ring().member_by_incarnation(sender).map(|member| member.index);
     let sender = sender.ok_or_else(|| Status::failed_precondition("the sender is no member"))?;
     let span = Span::of_partition(&installed.view, partition);
-    let pulled = puller.pull(&installed.view, vec![span], sender, |_| {}).await;
-    pulled.map(|()| TakeReply {}).map_err(|error| Status::unavailable(error.to_string()))
+    let pulled = puller.pull(&installed.view, vec![span], sender, Purpose::Rebalancing, |_| {}).await;
+    pulled.map(|()| TakeReply {}).map_err(|error| match error.is_disk_full() {
+        true => Status::resource_exhausted(error.to_string()),
+        false => Status::unavailable(error.to_string()),
+    })
 }
 
 /// The ring in force, once it is of this epoch or a later one, if this is the node that is meant.

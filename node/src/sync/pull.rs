@@ -13,7 +13,7 @@ use crate::fault_injection;
 use crate::peers::{CallError, Peers, call};
 use crate::replica::{Replica, ReplicaError, token_and_key};
 use crate::ring_state::RingState;
-use crate::storage::{EngineError, ScanRange, Space, StorageError};
+use crate::storage::{EngineError, Purpose, ScanRange, Space, StorageError};
 use annulus_proto::uuid_bytes;
 use annulus_proto::v1::peer_client::PeerClient;
 use annulus_proto::v1::{CompareRequest, ItemRange, PullRequest};
@@ -74,6 +74,17 @@ pub enum PullError {
     /// A commit has failed meanwhile, perhaps of something that was equal.
     #[error("a commit failed meanwhile")]
     CommitFailed,
+}
+
+impl PullError {
+    /// Whether the pull failed because this node's disk is full.
+    pub(super) fn is_disk_full(&self) -> bool {
+        matches!(
+            self,
+            Self::Storage(StorageError::DiskFull { .. })
+                | Self::Replica(ReplicaError::Storage(StorageError::DiskFull { .. }))
+        )
+    }
 }
 
 /// What a pull has brought.
@@ -147,11 +158,14 @@ impl Puller {
     /// [`PullError`].
     pub(super) async fn is_equal(&self, view: &RingView, sum: u64, peer: MemberIndex) -> Result<bool, PullError> {
         let all = Some(sum);
-        let mut session = Session::new(self, view, peer).await?;
+        let mut session = Session::new(self, view, peer, Purpose::Data).await?;
         Ok(session.ask_which_differ(CompareRequest { all, ..CompareRequest::default() }).await?.is_empty())
     }
 
     /// Makes this node have everything that a peer has of these spans, durably. `arrived` is called for what comes.
+    ///
+    /// On a full disk, a pull of [`Purpose::Data`] still stores the deleted and expired objects before it fails, so that they can be
+    /// collected.
     ///
     /// # Errors
     /// [`PullError`], also when a newer ring changes the lists of one of the partitions.
@@ -160,11 +174,12 @@ impl Puller {
         view: &RingView,
         spans: Vec<Span>,
         peer: MemberIndex,
+        purpose: Purpose,
         arrived: impl Fn(Pulled) + Sync,
     ) -> Result<(), PullError> {
         // Before anything is compared: what is equal may be lost with a commit that fails later.
         let failed_commits = self.replica.after_failures().await;
-        let mut session = Session::new(self, view, peer).await?;
+        let mut session = Session::new(self, view, peer, purpose).await?;
         for leaf in session.differing_leaves(spans).await? {
             let (first, last) = leaf_tokens(leaf.leaves.start);
             let mut from = Some(first);
@@ -191,6 +206,9 @@ impl Puller {
         }
         while let Some(durable) = session.behind.join_next().await {
             durable.unwrap_or(Err(StorageError::Closed))?;
+        }
+        if let Some(refused) = session.refused {
+            return Err(refused.into());
         }
         // What is equal may have come by other ways and not be durable yet.
         self.replica.committer().barrier().await?;
@@ -236,13 +254,31 @@ struct Session<'a> {
     hashes_bytes: usize,
     /// What has come and is not yet durable.
     behind: JoinSet<Result<(), StorageError>>,
+    purpose: Purpose,
+    /// Set once the full disk has refused an object.
+    refused: Option<StorageError>,
 }
 
 impl<'a> Session<'a> {
-    async fn new(puller: &'a Puller, view: &'a RingView, peer: MemberIndex) -> Result<Self, PullError> {
+    async fn new(
+        puller: &'a Puller,
+        view: &'a RingView,
+        peer: MemberIndex,
+        purpose: Purpose,
+    ) -> Result<Self, PullError> {
         let (client, incarnation) = puller.peers.client(peer).await?;
         let names = [puller.ring.cluster(), incarnation, puller.ring.incarnation()].map(uuid_bytes);
-        Ok(Self { puller, view, client, names, asked: Vec::new(), hashes_bytes: 0, behind: JoinSet::new() })
+        Ok(Self {
+            puller,
+            view,
+            client,
+            names,
+            asked: Vec::new(),
+            hashes_bytes: 0,
+            behind: JoinSet::new(),
+            purpose,
+            refused: None,
+        })
     }
 
     /// Leaves of these spans of which the peer has anything else, in their order.
@@ -352,7 +388,17 @@ impl<'a> Session<'a> {
                 tokio::task::yield_now().await;
             }
             let token = self.view.token(&key);
-            let merged = replica.merge(token, &key, object, self.view.placement_epoch(token)).await?;
+            let merged =
+                match replica.merge_for(self.purpose, token, &key, object, self.view.placement_epoch(token)).await
+                {
+                    Err(ReplicaError::Storage(full @ StorageError::DiskFull { .. }))
+                        if self.purpose == Purpose::Data =>
+                    {
+                        self.refused = Some(full);
+                        continue;
+                    }
+                    merged => merged?,
+                };
             pulled.new_items += u64::from(merged.is_some());
             durable.extend(merged);
         }

@@ -171,7 +171,8 @@ impl Unlisted {
         }
     }
 
-    /// Returns once all holders in reach, and w at least, have what is here; for a node that leaves w are enough.
+    /// Returns once at least w replicas have this node's data of a partition. Unless this node is leaving, so must every other replica
+    /// that is reachable and has disk space. Waiting for a full one could deadlock: it may be waiting for this node in the same way.
     async fn confirm(&self, installed: &Installed, partition: u32, leaves: bool) -> Result<(), HandOverError> {
         let holders = installed.view.placement(partition).map(|placement| placement.preference.clone());
         let holders = holders.unwrap_or_default();
@@ -181,9 +182,10 @@ impl Unlisted {
             !installed.view.ring().is_gone(holder) && peer.is_some_and(|peer| peer.is_up())
         };
         let asked: Vec<MemberIndex> = holders.iter().filter(in_reach).copied().collect();
-        let need = if leaves { w } else { asked.len().max(w) };
         let asked = asked.into_iter().map(|holder| self.ask(installed, partition, holder));
         let answers = futures::future::join_all(asked).await;
+        let is_full = |answer: &&Result<(), CallError>| matches!(answer, Err(CallError::Status(status)) if status.code() == tonic::Code::ResourceExhausted);
+        let need = if leaves { w } else { (answers.len() - answers.iter().filter(is_full).count()).max(w) };
         let confirmed = answers.iter().filter(|answer| answer.is_ok()).count();
         if confirmed >= need {
             return Ok(());

@@ -73,11 +73,12 @@ pub struct KeyValueClusterSpec {
             .message("spec.partitions may only be raised, for partitions are split and never merged; keep it, or make another cluster with fewer and copy the data")
     )]
     pub partitions: i32,
-    /// Level of the stored data, which is never lowered, and which nodes of earlier releases cannot read. 2: collections as large as the
-    /// disks. 3: fields of hashes that expire by themselves. 4: notes on commands that are under way between
-    /// hash slots, and few bytes beside each value. Absent: the newest for a new cluster, and what it has for one that was upgraded.
+    /// Format level of the stored data. It is never lowered, and nodes of earlier releases cannot read a higher level than theirs. 2:
+    /// collections as large as the disks. 3: expiry of hash fields. 4: records of commands in flight between hash slots, and bounded
+    /// metadata for each key. 5: storage in shards, which frees disk space even on a full disk. Default: the newest level for a new
+    /// cluster; an upgraded cluster keeps its level.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(range(min = 1, max = 4))]
+    #[schemars(range(min = 1, max = 5))]
     pub data_level: Option<i32>,
     /// Default quorums of requests that do not name their own.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -132,7 +132,7 @@ impl Reason {
             }
             Self::DiskFull { pod } => write!(
                 f,
-                "the disk of {pod} is full, so it refuses writes and goes on with reads; raise spec.storage.size"
+                "the disk of {pod} is full, so it serves only reads and deletions; add nodes, delete keys or raise spec.storage.size"
             ),
             Self::VolumeGrowing { volume, has, wanted, why } => {
                 write!(f, "volume claim {volume} is to grow from {has} to {wanted}: {why}")

@@ -10,7 +10,7 @@ mod worker;
 
 pub use completion::{OnDurable, Submitted};
 
-use super::disk_guard::DiskGuard;
+use super::disk_guard::{DiskGuard, Purpose};
 use super::error::StorageError;
 use super::stats::StorageStats;
 use crate::config::Limits;
@@ -106,25 +106,32 @@ impl Committer {
         Self(Arc::new(Owner { shared, engine, thread: Mutex::new(None) }))
     }
 
-    /// Waits for room in the queue for a write of about this many bytes.
+    /// Waits for room in the queue for about this many bytes of new data.
     ///
     /// # Errors
     /// [`StorageError::DiskFull`], [`StorageError::Broken`] and [`StorageError::Closed`].
     pub async fn reserve(&self, bytes: usize) -> Result<Reservation, StorageError> {
-        let shared = &self.0.shared;
-        shared.admit()?;
-        let permit = shared.bytes_left.clone().acquire_many_owned(shared.cap(bytes)).await;
-        let bytes = permit.map_err(|_| shared.why_closed())?;
-        Ok(Reservation(Held { bytes: Some(bytes), upkeep: None }))
+        self.reserve_for(Purpose::Data, bytes).await
     }
 
-    /// Waits for a place for upkeep: removals, and small records that the node keeps of itself. They are let through
-    /// when clients' writes are not: while the queue is full of those, and when the disk has less than the reserve
-    /// left, down to a quarter of it.
+    /// Waits for room in the queue for a write of about this many bytes. Its purpose decides whether a full disk refuses it.
+    ///
+    /// # Errors
+    /// Those of [`Committer::reserve`].
+    pub async fn reserve_for(&self, purpose: Purpose, bytes: usize) -> Result<Reservation, StorageError> {
+        let shared = &self.0.shared;
+        shared.admit(purpose)?;
+        let permit = shared.bytes_left.clone().acquire_many_owned(shared.cap(bytes)).await;
+        let bytes = permit.map_err(|_| shared.why_closed())?;
+        Ok(Reservation(Held { bytes: Some(bytes), upkeep: None, has_data: purpose == Purpose::Data }))
+    }
+
+    /// Waits for a place in the queue for upkeep: removals, and the node's own small records. Upkeep is accepted while the queue is full
+    /// of data, and for the longest while the disk is full.
     pub async fn reserve_control(&self) -> Reservation {
         let upkeep = self.0.shared.upkeep_left.clone().acquire_owned().await;
-        // Where the engine is broken there are none, and the submit will say so.
-        Reservation(Held { bytes: None, upkeep: upkeep.ok() })
+        // A broken engine has no places, and the submit reports that.
+        Reservation(Held { upkeep: upkeep.ok(), ..Held::default() })
     }
 
     /// Queues changes that become durable together, all or none. They have their place in the order of the queue
@@ -176,7 +183,7 @@ impl Committer {
     /// Whether data can be queued, as far as is known. Costs one atomic load while there is room.
     #[must_use]
     pub fn has_room(&self) -> bool {
-        self.0.shared.guard.admit().is_ok()
+        self.0.shared.guard.admit(Purpose::Data).is_ok()
     }
 
     /// Whether writes are refused for want of disk space.
@@ -249,11 +256,11 @@ impl Shared {
         }
     }
 
-    fn admit(&self) -> Result<(), StorageError> {
+    fn admit(&self, purpose: Purpose) -> Result<(), StorageError> {
         if let Some(error) = self.broken.get() {
             return Err(error.clone());
         }
-        self.guard.admit()
+        self.guard.admit(purpose)
     }
 
     /// A write larger than the whole queue has it for itself.

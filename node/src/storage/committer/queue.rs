@@ -2,7 +2,6 @@
 
 use super::completion::{Completion, Submitted};
 use crate::fault_injection;
-use crate::storage::disk_guard::Purpose;
 use crate::storage::error::StorageError;
 use annulus_engine::{Change, check_keys};
 use std::collections::VecDeque;
@@ -32,6 +31,8 @@ pub(super) struct Held {
     pub(super) bytes: Option<OwnedSemaphorePermit>,
     /// Places for upkeep.
     pub(super) upkeep: Option<OwnedSemaphorePermit>,
+    /// Whether one of the submits was admitted as new data.
+    pub(super) has_data: bool,
 }
 
 #[derive(Default)]
@@ -90,14 +91,11 @@ impl Batch {
     fn has_room(&self) -> bool {
         self.refused.is_none() && self.changes.len() < BATCH_CHANGES_MAX && self.bytes < BATCH_BYTES_MAX
     }
-
-    pub(super) fn purpose(&self) -> Purpose {
-        if self.held.bytes.is_some() { Purpose::Data } else { Purpose::Upkeep }
-    }
 }
 
 impl Held {
     fn add(&mut self, more: Self) {
+        self.has_data |= more.has_data;
         for (held, more) in [(&mut self.bytes, more.bytes), (&mut self.upkeep, more.upkeep)] {
             match (held, more) {
                 (Some(held), Some(more)) => held.merge(more),

@@ -212,13 +212,15 @@ async fn a_full_disk_refuses_data_lets_upkeep_through_and_recovers_by_itself() {
     let committer = Committer::start(engine.clone(), &limits, |_, _| {}).unwrap();
     submit(&committer, put("a", "1")).await.await.unwrap();
     let early = committer.reserve(10).await.unwrap();
-    disk(1001);
-    let refused = committer.submit([put("b", "")], early).await;
-    let full = StorageError::DiskFull { bytes_free: 1001, bytes_reserved: 1000 };
-    assert_eq!(refused, Ok(()), "one byte fits");
-    let early = committer.reserve(10).await.unwrap();
-    let refused = committer.submit([put("c", "3")], early).await;
-    assert_eq!(refused, Err(full), "the batch itself would eat into the reserve");
+    let late = committer.reserve(10).await.unwrap();
+    disk(751);
+    let full = StorageError::DiskFull { bytes_free: 751, bytes_reserved: 1000 };
+    assert_eq!(
+        committer.submit([put("b", "")], early).await,
+        Ok(()),
+        "an admitted write may use a quarter of the reserve"
+    );
+    assert_eq!(committer.submit([put("c", "3")], late).await, Err(full), "but no more");
     disk(999);
     assert!(matches!(committer.reserve(1).await.err(), Some(StorageError::DiskFull { bytes_free: 999, .. })));
     assert!(committer.is_disk_full() && !committer.is_broken());

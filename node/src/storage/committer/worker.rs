@@ -49,7 +49,7 @@ impl<F: Fn(&[Change], &Result<(), StorageError>)> Worker<F> {
         if batch.changes.is_empty() {
             return Ok(());
         }
-        shared.guard.check(batch.purpose(), batch.bytes as u64).inspect_err(|_| {
+        shared.guard.check(batch.held.has_data, batch.bytes as u64).inspect_err(|_| {
             shared.stats.refused.inc();
         })?;
         let started = Instant::now();
