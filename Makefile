@@ -89,9 +89,9 @@ scripts: ## Shellcheck and ruff have nothing to say
 docs: ## Rustdoc has nothing to say of programs either
 	RUSTDOCFLAGS='-D warnings -A rustdoc::private-intra-doc-links' cargo doc --workspace --no-deps --locked -q
 
-# What needs a redis-server or 9,000 connections, and what takes a minute or so: data of all releases, disks lost at once, and long
+# What needs a redis-server, mounts or 9,000 connections, and what takes a minute or so: data of all releases, disks lost at once, and long
 # random histories.
-SYSTEM_TESTS := differential:: from_redis:: in_the_order_of_redis many_connections every_wish_while_every_change_runs any_story walks:: released::data:: \
+SYSTEM_TESTS := differential:: from_redis:: full_disk:: in_the_order_of_redis many_connections every_wish_while_every_change_runs any_story walks:: released::data:: \
 	a_restore_that_failed_begins one_large_collection two_nodes_that_lose_their_disks any_change_at_any_moment \
 	a_bug_that_is_put_in
 # Most tests wait more than they compute, so a few processors run more of them at a time than they are.
@@ -233,6 +233,7 @@ bench: ## Figures beside Redis Cluster and etcd, and of moves beside their limit
 	'$(CARGO_TARGET_DIR)/fast/annulus-bench' compare --svg docs/performance.svg
 	'$(CARGO_TARGET_DIR)/fast/annulus-bench' queues
 	'$(CARGO_TARGET_DIR)/fast/annulus-bench' moves
+	'$(CARGO_TARGET_DIR)/fast/annulus-bench' sessions --svg docs/sessions.svg
 
 # The load that is profiled, by its name in `make bench`: make profile LOAD="get ×16"
 LOAD ?= put
@@ -250,6 +251,7 @@ bench-short: ## The same for a moment each, with the programs that the tests use
 	'$(CARGO_TARGET_DIR)/debug/annulus-bench' compare --keys 5000 --seconds 0.5 --rounds 1 --strict
 	'$(CARGO_TARGET_DIR)/debug/annulus-bench' queues --workers 20 --jobs 50 --consumers 200 --keys 2000 --rounds 1
 	'$(CARGO_TARGET_DIR)/debug/annulus-bench' moves --keys 2000 --seconds 1
+	'$(CARGO_TARGET_DIR)/debug/annulus-bench' sessions --seconds 6 --expiry-seconds 2
 
 .PHONY: repair-figure
 repair-figure: ## A million keys at three nodes, ten thousand of which differ: how soon and at what cost they are equal

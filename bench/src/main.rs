@@ -12,6 +12,7 @@ mod proto;
 mod queues;
 mod report;
 mod ring;
+mod sessions;
 mod sizes;
 mod systems;
 
@@ -39,6 +40,8 @@ enum Benchmark {
     Sizes(sizes::Arguments),
     /// Changes of a ring under load: what is moved beside the least possible, how fast, and what clients notice.
     Moves(moves::Arguments),
+    /// Disk use beside live data while expiring keys are written at full speed.
+    Sessions(sessions::Arguments),
 }
 
 fn main() -> ExitCode {
@@ -55,6 +58,7 @@ fn main() -> ExitCode {
 fn run(benchmark: Benchmark) -> anyhow::Result<()> {
     match benchmark {
         Benchmark::Moves(arguments) => moves::run(&arguments),
+        Benchmark::Sessions(arguments) => sessions::run(&arguments),
         Benchmark::Sizes(arguments) => sizes::run(&arguments),
         Benchmark::Compare(arguments) => runtime()?.block_on(compare::run(&arguments)),
         Benchmark::Queues(arguments) => runtime()?.block_on(queues::run(&arguments)),

@@ -3,6 +3,7 @@
 use super::contents::{self, Part};
 use super::ring::{self, Client, NODES, Ring, USERS};
 use super::{commands, interface, list, under_way};
+use annulus_tests::capacity::{Metrics, eventually};
 use annulus_tests::kvc::sibling_binary;
 use anyhow::{Context, bail, ensure};
 use nix::sys::signal::{Signal, kill};
@@ -134,6 +135,32 @@ fn open(release: &str) -> anyhow::Result<()> {
     ring.stop()
 }
 
+/// Raises the data level of an archive, and compares each node's data after its store has been split and reopened.
+fn split(release: &str) -> anyhow::Result<()> {
+    let (place, program) = (tempfile::tempdir()?, sibling_binary("annulus-node")?);
+    unpack(&folder(release).join(ARCHIVE), place.path())?;
+    let expected = std::fs::read_to_string(folder(release).join(CONTENTS))?;
+    let (held, _) = expected.split_once(UNDER_WAY).context("the text has no second part")?;
+    let ring = Ring::start_with(&program, place.path(), &["--data-level", "5"])?;
+    for node in 0..NODES {
+        eventually(ring::WAIT_MAX, || {
+            let shards =
+                Metrics::read(&format!("127.0.0.1:{}", ring.port(node) + 3000))?.get("annulus_storage_shards")?;
+            ensure!(shards == 16, "node {node} has {shards} shards");
+            Ok(())
+        })?;
+    }
+    ring.stop()?;
+    let ring = Ring::start(&program, place.path())?;
+    ring.settle()?;
+    for node in 0..NODES {
+        let mut client = ring.client(node)?;
+        client.line("ANNULUS CONSISTENCY 1 2 SLOPPY")?;
+        until_it_holds(&mut client, held, &format!("node {node} has other data after the split"))?;
+    }
+    ring.stop()
+}
+
 /// Waits until a node has by itself what was released: what transactions wrote while it was away, it gets from others.
 fn until_it_holds(client: &mut Client, held: &str, otherwise: &str) -> anyhow::Result<()> {
     let began = Instant::now();
@@ -194,4 +221,10 @@ fn data_of_192beb9_is_whole() -> anyhow::Result<()> {
 #[test]
 fn data_of_4ae61ed2_is_whole() -> anyhow::Result<()> {
     open("4ae61ed2")
+}
+
+#[test]
+fn stores_of_every_release_are_split_at_level_5() -> anyhow::Result<()> {
+    let releases = ["778fd02", "5a736ee", "f66ac0f", "192beb9", "4ae61ed2"];
+    releases.into_iter().try_for_each(|release| split(release).context(release))
 }

@@ -31,12 +31,18 @@ pub struct Ring {
 impl Ring {
     /// Starts a ring in a directory that has [`USERS`], and waits until it serves.
     pub fn start(program: &Path, dir: &Path) -> anyhow::Result<Self> {
+        Self::start_with(program, dir, &[])
+    }
+
+    /// Like [`Ring::start`], with more flags.
+    pub fn start_with(program: &Path, dir: &Path, flags: &[&str]) -> anyhow::Result<Self> {
         let port = free_ports()?;
         let supervisor = Command::new(program)
             .args(["dev", "--partitions", "64", "--resp-port", &port.to_string(), "--dir"])
             .arg(dir)
             .arg("--acl-file")
             .arg(dir.join(USERS))
+            .args(flags)
             .env("RUST_LOG", "info,annulus_node::coordinator=debug")
             .stdout(Stdio::piped())
             .spawn()

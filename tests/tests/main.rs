@@ -5,6 +5,7 @@ mod backup;
 mod dev;
 mod follow;
 mod from_redis;
+mod full_disk;
 mod functions;
 mod late;
 mod memory;

@@ -1,4 +1,4 @@
-//! The figures as bars, in an SVG that any browser draws.
+//! Figures as SVG charts.
 
 use super::Row;
 use std::fmt::Write;
@@ -47,6 +47,47 @@ pub fn chart(rows: &[Row]) -> String {
     }
     svg.push_str("</svg>\n");
     svg
+}
+
+/// Live data and disk use over time, from points of seconds, live bytes and bytes on disk.
+#[must_use]
+pub fn disk_chart(points: &[[f64; 3]]) -> String {
+    const LEFT: f64 = 70.0;
+    const BOTTOM: f64 = 280.0;
+    let maximum = |column: usize| points.iter().map(|point| point[column]).fold(1.0, f64::max);
+    let step_mb = (maximum(2).max(2.0 * maximum(1)) / 4e8).ceil() * 100.0;
+    let x = |seconds: f64| LEFT + seconds / maximum(0) * (WIDTH - LEFT - 150.0);
+    let y = |bytes: f64| BOTTOM - bytes / (4e6 * step_mb) * (BOTTOM - 20.0);
+    let mut svg = format!(
+        "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} 310\" font-family=\"sans-serif\" font-size=\"12\">\n\
+         <rect width=\"100%\" height=\"100%\" fill=\"white\"/>\n"
+    );
+    for line in (0..=4).map(f64::from) {
+        let (megabytes, seconds) = (line * step_mb, line * maximum(0) / 4.0);
+        let (top, left, right) = (y(megabytes * 1e6), x(seconds), x(maximum(0)));
+        let _ = writeln!(
+            svg,
+            "<path d=\"M{LEFT} {top:.0}H{right:.0}\" stroke=\"#ddd\"/><text x=\"6\" y=\"{top:.0}\">{megabytes} MB</text>\
+             <text x=\"{left:.0}\" y=\"300\" text-anchor=\"middle\">{:.0} min</text>",
+            seconds / 60.0
+        );
+    }
+    for (name, colour, column, factor) in [
+        ("twice the live data", "#bbb", 1, 2.0),
+        ("disk use", "#2f7d5b", 2, 1.0),
+        ("live data", "#7a9cc6", 1, 1.0),
+    ] {
+        let curve: Vec<(f64, f64)> = points.iter().map(|point| (x(point[0]), y(point[column] * factor))).collect();
+        let path: Vec<String> = curve.iter().map(|(x, y)| format!("{x:.0},{y:.0}")).collect();
+        let (end_x, end_y) = curve.last().copied().unwrap_or_default();
+        let _ = writeln!(
+            svg,
+            "<polyline points=\"{}\" fill=\"none\" stroke=\"{colour}\" stroke-width=\"2\"/><text x=\"{:.0}\" y=\"{end_y:.0}\">{name}</text>",
+            path.join(" "),
+            end_x + 8.0
+        );
+    }
+    svg + "</svg>\n"
 }
 
 fn bar(svg: &mut String, x: f64, y: f64, share: f64, label: &str, system: &str) {

@@ -2,7 +2,7 @@
 
 mod chart;
 
-pub use chart::chart;
+pub use chart::{chart, disk_chart};
 
 use crate::load::{Outcome, Workload};
 

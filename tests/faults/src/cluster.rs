@@ -104,6 +104,8 @@ pub struct Cluster {
     place: PathBuf,
     /// By ordinal.
     pub nodes: Vec<Node>,
+    /// The data level that is requested. `None`: the newest for a new ring.
+    pub level: Option<u32>,
     /// All run, whatever befalls them.
     processes: Processes,
 }
@@ -122,12 +124,28 @@ impl Cluster {
         let (program, today) = (program.to_owned(), site.program.clone());
         let (planted, place) = (site.planted.clone(), place.to_owned());
         let processes = Processes { count: u32::try_from(nodes.len())?, ..Processes::default() };
-        let mut cluster = Self { program, today, planted, place, nodes, processes };
+        let mut cluster = Self { program, today, planted, place, nodes, level: None, processes };
         for ordinal in 0..cluster.nodes.len() {
             cluster.spawn(ordinal, &Under::Nothing)?;
         }
         cluster.settle().await?;
         Ok(cluster)
+    }
+
+    /// Replaces the ring by an empty one of a data level.
+    ///
+    /// # Errors
+    /// When it does not come up.
+    pub async fn recreate_at_level(&mut self, level: u32) -> anyhow::Result<()> {
+        (0..self.nodes.len()).try_for_each(|ordinal| self.kill(ordinal))?;
+        std::fs::remove_file(self.place.join("ring.json"))?;
+        (self.level, self.processes) =
+            (Some(level), Processes { count: self.processes.count, ..Processes::default() });
+        for ordinal in 0..self.nodes.len() {
+            self.nodes[ordinal].disk.replace()?;
+            self.spawn(ordinal, &Under::Nothing)?;
+        }
+        self.settle().await
     }
 
     /// `host:port` for Redis clients of some nodes.
@@ -289,9 +307,11 @@ impl Cluster {
             statuses.push(self.status(ordinal).await.with_context(|| format!("node-{ordinal}"))?);
         }
         let newest = statuses.iter().map(|status| status.epoch).max().unwrap_or(0);
-        let quorums = Quorums { n: 3, r: 2, w: 2, sloppy: true };
+        let (n, majority) = if self.nodes.len() == 1 { (1, 1) } else { (3, 2) };
+        let quorums = Quorums { n, r: majority, w: majority, sloppy: true };
         let (count, partitions) = (self.processes.count, PartitionCount::new(PARTITIONS)?);
         let desired = Desired::processes(CLUSTER, "node", count, partitions, quorums, COPY_BYTES_PER_SECOND);
+        let desired = Desired { level: self.level, ..desired };
         let nodes = (0..).zip(self.nodes.iter().zip(&statuses)).map(|(ordinal, (node, status))| Process {
             ordinal,
             peer_address: node.net.at(7400),

@@ -4,6 +4,7 @@
 mod admission;
 mod adoption;
 mod backups;
+mod capacity;
 mod credentials;
 mod faults;
 mod following;

@@ -6,6 +6,7 @@ mod dots;
 mod hangs;
 mod networks;
 mod processes;
+mod shards;
 mod upgrade;
 
 use crate::cluster::Cluster;
@@ -45,7 +46,7 @@ pub struct Scenario {
 /// All of them.
 #[must_use]
 pub fn all() -> Vec<Scenario> {
-    let data = [disks::scenarios(), dots::scenarios()];
+    let data = [disks::scenarios(), dots::scenarios(), shards::scenarios()];
     let kinds = [
         processes::scenarios(),
         hangs::scenarios(),

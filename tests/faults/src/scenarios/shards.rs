@@ -1,0 +1,161 @@
+//! A node is killed and loses power while it splits its store and while it compacts shards.
+//!
+//! The ring has a single node, so that no other replica can repair what a crash has lost or brought back.
+
+use super::{Found, Scenario, connection, seconds};
+use crate::cluster::{Cluster, Under};
+use crate::load::Outcome;
+use annulus_tests::capacity::{Metrics, eventually, value};
+use anyhow::ensure;
+use dynamo::ring::{LEVEL_NOTES, LEVEL_SHARDS};
+use std::time::Duration;
+
+const KEYS: u64 = 3000;
+const PIPELINE: usize = 50;
+/// Bounds of the number of crashes. With fewer, the work ended before they could interrupt it.
+const CRASHES_MIN: u64 = 4;
+const CRASHES_MAX: u64 = 100;
+const TIMEOUT: Duration = Duration::from_secs(120);
+
+pub(super) fn scenarios() -> Vec<Scenario> {
+    let scenario = |name, about, run| Scenario { name, about, nodes: 1, short: true, stale_reads: false, run };
+    vec![
+        scenario("split", "kill -9 and power failures while a store is split into shards", |cluster| {
+            Box::pin(crash_during_split(cluster))
+        }),
+        scenario("compaction", "kill -9 and power failures while shards are compacted", |cluster| {
+            Box::pin(crash_during_compaction(cluster))
+        }),
+    ]
+}
+
+/// What the node has acknowledged.
+struct Model {
+    /// For each key, the number of its value. `None`: it is deleted.
+    values: Vec<Option<u64>>,
+    outcome: Outcome,
+}
+
+impl Model {
+    /// Writes all keys.
+    fn load(cluster: &Cluster) -> anyhow::Result<Self> {
+        let mut model = Self { values: (0..KEYS).map(|_| None).collect(), outcome: Outcome::default() };
+        model.write(cluster, 0..KEYS, Some)?;
+        model.outcome.acknowledged = KEYS;
+        Ok(model)
+    }
+
+    fn write(
+        &mut self,
+        cluster: &Cluster,
+        keys: impl Iterator<Item = u64>,
+        number: impl Fn(u64) -> Option<u64>,
+    ) -> anyhow::Result<()> {
+        let mut connection = connection(cluster, 0)?;
+        for keys in keys.collect::<Vec<_>>().chunks(PIPELINE) {
+            let mut pipeline = redis::pipe();
+            for &key in keys {
+                self.values[usize::try_from(key)?] = number(key);
+                match number(key) {
+                    Some(number) => pipeline.set(key, value(number)),
+                    None => pipeline.del(key),
+                };
+            }
+            eventually(TIMEOUT, || Ok(pipeline.exec(&mut connection)?))?;
+            self.outcome.requests += keys.len() as u64;
+        }
+        Ok(())
+    }
+
+    fn verify(&mut self, cluster: &Cluster) -> anyhow::Result<()> {
+        let mut connection = connection(cluster, 0)?;
+        for (first, expected) in (0..).step_by(PIPELINE).zip(self.values.chunks(PIPELINE)) {
+            let keys: Vec<usize> = (first..first + expected.len()).collect();
+            let found: Vec<Option<Vec<u8>>> = redis::cmd("MGET").arg(&keys).query(&mut connection)?;
+            for (expected, found) in expected.iter().zip(found) {
+                self.outcome.invented += u64::from(expected.is_none() && found.is_some());
+                self.outcome.lost += u64::from(expected.is_some() && found != expected.map(value));
+            }
+        }
+        Ok(())
+    }
+
+    /// Crashes the node repeatedly, each time after some writes and deletions, until `is_done` holds for its metrics.
+    async fn crash_until(
+        mut self,
+        cluster: &mut Cluster,
+        is_done: impl Fn(&Metrics) -> anyhow::Result<bool>,
+    ) -> anyhow::Result<Found> {
+        let mut crashes = 0;
+        loop {
+            seconds(0.1 + (crashes % 5) as f64 * 0.17).await;
+            let keys = (crashes..KEYS).step_by(211);
+            self.write(cluster, keys, |key| (key % 2 == 0).then_some(key + (crashes + 1) * KEYS))?;
+            if is_done(&metrics(cluster)?)? {
+                break;
+            }
+            crashes += 1;
+            ensure!(crashes < CRASHES_MAX, "the work makes no progress between crashes");
+            if crashes % 2 == 0 { cluster.kill(0) } else { cluster.lose_power(&[0]) }?;
+            cluster.spawn(0, &slow_disk())?;
+            cluster.settle().await?;
+        }
+        ensure!(crashes >= CRASHES_MIN, "the work was done after {crashes} crashes");
+        self.verify(cluster)?;
+        cluster.lose_power(&[0])?;
+        cluster.spawn(0, &Under::Nothing)?;
+        cluster.settle().await?;
+        self.verify(cluster)?;
+        Ok(Found { outcome: self.outcome, note: format!("{crashes} crashes before it was done") })
+    }
+}
+
+/// Slow syncs stretch the work, and keep much of it unsynced at any moment.
+fn slow_disk() -> Under {
+    Under::Strace("fsync,fdatasync:delay_enter=10000".to_owned())
+}
+
+async fn slow_down(cluster: &mut Cluster) -> anyhow::Result<()> {
+    cluster.kill(0)?;
+    cluster.spawn(0, &slow_disk())?;
+    cluster.settle().await
+}
+
+fn metrics(cluster: &Cluster) -> anyhow::Result<Metrics> {
+    Metrics::read(&cluster.nodes[0].net.at(9090))
+}
+
+fn until_metric(cluster: &Cluster, name: &str, condition: impl Fn(u64) -> bool) -> anyhow::Result<()> {
+    eventually(TIMEOUT, || {
+        let value = metrics(cluster)?.get(name)?;
+        ensure!(condition(value), "{name} is {value}");
+        Ok(())
+    })
+}
+
+async fn crash_during_split(cluster: &mut Cluster) -> anyhow::Result<Found> {
+    cluster.recreate_at_level(LEVEL_NOTES).await?;
+    let mut model = Model::load(cluster)?;
+    // Too few for a full compaction, so the single tree has both the deleted values and the engine's deletions.
+    model.write(cluster, (0..KEYS).step_by(8), |_| None)?;
+    until_metric(cluster, "annulus_tombstones", |tombstones| tombstones == 0)?;
+    ensure!(metrics(cluster)?.get("annulus_storage_shards")? == 0, "the store was split below data level 5");
+    slow_down(cluster).await?;
+    cluster.level = Some(LEVEL_SHARDS);
+    cluster.settle().await?;
+    model.crash_until(cluster, |metrics| Ok(metrics.get("annulus_storage_shards")? == 16)).await
+}
+
+async fn crash_during_compaction(cluster: &mut Cluster) -> anyhow::Result<Found> {
+    until_metric(cluster, "annulus_storage_shards", |shards| shards == 16)?;
+    let mut model = Model::load(cluster)?;
+    // Overwrites and deletions, in numbers that exceed the memtables.
+    model.write(cluster, 0..KEYS, |key| Some(key + CRASHES_MAX * KEYS))?;
+    slow_down(cluster).await?;
+    model.write(cluster, (0..KEYS).filter(|key| key % 3 > 0), |_| None)?;
+    let is_compacted = |metrics: &Metrics| {
+        let table_bytes = metrics.get("annulus_disk_used_bytes")? - metrics.get("annulus_disk_journal_bytes")?;
+        Ok(table_bytes < metrics.get("annulus_stored_bytes")? * 3 / 2)
+    };
+    model.crash_until(cluster, is_compacted).await
+}

@@ -1,0 +1,247 @@
+//! A client that fills the disks of a ring, and the disk metrics of a node.
+
+use anyhow::{Context, bail, ensure};
+use rand::rngs::SmallRng;
+use rand::{RngCore, SeedableRng};
+use redis::{Cmd, Connection, Value};
+use std::collections::BTreeMap;
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::time::{Duration, Instant};
+
+/// Size of each value. Values do not compress.
+pub const VALUE_BYTES: usize = 16_000;
+/// Commands in one pipeline.
+const PIPELINE: usize = 32;
+/// One item in this many is a hash, so that transactions run on most partitions and some values are stored as pages.
+const HASH_EVERY: u64 = 16;
+/// The disks count as full once every write has been refused for this long. A node that deletes a journal accepts some more.
+const FULL_FOR: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Writes numbered items, and remembers which writes were acknowledged.
+pub struct Filler {
+    connection: Connection,
+    /// Items below this number have been attempted.
+    next: u64,
+    acknowledged: Vec<u64>,
+    /// Acknowledged bytes when the first write was refused.
+    pub bytes_at_first_refusal: Option<u64>,
+    /// When new items expire, in milliseconds since 1970. Such items are all strings.
+    pub expires_at_ms: Option<u64>,
+}
+
+/// The value of an item.
+#[must_use]
+pub fn value(number: u64) -> Vec<u8> {
+    let mut value = vec![0; VALUE_BYTES];
+    SmallRng::seed_from_u64(number).fill_bytes(&mut value);
+    value
+}
+
+fn key(number: u64) -> String {
+    format!("item:{number}")
+}
+
+fn is_disk_full(reply: &Value) -> bool {
+    matches!(reply, Value::ServerError(error) if error.code() == "DISKFULL")
+}
+
+impl Filler {
+    /// Connects to `host:port` or `user:password@host:port`.
+    ///
+    /// # Errors
+    /// When the connection fails.
+    pub fn connect(address: &str) -> anyhow::Result<Self> {
+        let connection = redis::Client::open(format!("redis://{address}/"))?.get_connection()?;
+        connection.set_read_timeout(Some(REPLY_TIMEOUT))?;
+        Ok(Self {
+            connection,
+            next: 0,
+            acknowledged: Vec::new(),
+            bytes_at_first_refusal: None,
+            expires_at_ms: None,
+        })
+    }
+
+    /// Bytes of the values whose writes were acknowledged.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        (self.acknowledged.len() * VALUE_BYTES) as u64
+    }
+
+    /// Writes until every write is refused with `DISKFULL`. Returns `false` if the timeout passes first.
+    ///
+    /// # Errors
+    /// When the connection fails.
+    pub fn fill(&mut self, timeout: Duration) -> anyhow::Result<bool> {
+        let (started, mut accepted_at) = (Instant::now(), Instant::now());
+        while started.elapsed() < timeout {
+            if !self.write_pipeline()? {
+                accepted_at = Instant::now();
+            } else if accepted_at.elapsed() > FULL_FOR {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Writes until this many more bytes are acknowledged.
+    ///
+    /// # Errors
+    /// When the timeout passes first.
+    pub fn write(&mut self, bytes: u64, timeout: Duration) -> anyhow::Result<()> {
+        let (started, before) = (Instant::now(), self.bytes());
+        while self.bytes() - before < bytes {
+            ensure!(started.elapsed() < timeout, "only {} of {bytes} bytes were accepted", self.bytes() - before);
+            self.write_pipeline()?;
+        }
+        Ok(())
+    }
+
+    /// Writes one pipeline of new items. Returns whether the disks refused all of it.
+    fn write_pipeline(&mut self) -> anyhow::Result<bool> {
+        let numbers = self.next..self.next + PIPELINE as u64;
+        self.next = numbers.end;
+        let write = |number: u64| match self.expires_at_ms {
+            Some(at_ms) => redis::cmd("SET").arg(key(number)).arg(value(number)).arg("PXAT").arg(at_ms).clone(),
+            None if number.is_multiple_of(HASH_EVERY) => Cmd::hset(key(number), "field", value(number)),
+            None => Cmd::set(key(number), value(number)),
+        };
+        let replies = self.pipeline(&numbers.clone().map(write).collect::<Vec<_>>())?;
+        let before = self.acknowledged.len();
+        let accepted = numbers.zip(&replies).filter(|(_, reply)| !matches!(reply, Value::ServerError(_)));
+        self.acknowledged.extend(accepted.map(|(number, _)| number));
+        if !replies.iter().any(is_disk_full) {
+            return Ok(false);
+        }
+        self.bytes_at_first_refusal = self.bytes_at_first_refusal.or(Some(self.bytes()));
+        std::thread::sleep(RETRY_INTERVAL);
+        Ok(self.acknowledged.len() == before)
+    }
+
+    /// Deletes every item that was attempted, with `DEL` and `UNLINK` in turn.
+    ///
+    /// # Errors
+    /// When a deletion is refused with `DISKFULL`, or keeps failing.
+    pub fn delete_all(&mut self) -> anyhow::Result<()> {
+        let delete =
+            |number: u64| redis::cmd(["DEL", "UNLINK", "DEL"][number as usize % 3]).arg(key(number)).clone();
+        for commands in (0..self.next).map(delete).collect::<Vec<_>>().chunks(PIPELINE) {
+            self.pipeline_without_errors(commands)?;
+        }
+        self.forget();
+        Ok(())
+    }
+
+    /// Executes one command.
+    ///
+    /// # Errors
+    /// When it is refused with `DISKFULL`, or keeps failing.
+    pub fn execute(&mut self, command: &Cmd) -> anyhow::Result<Value> {
+        self.pipeline_without_errors(std::slice::from_ref(command))?.pop().context("no reply")
+    }
+
+    /// Forgets the acknowledged items, after they were flushed or have expired.
+    pub fn forget(&mut self) {
+        self.acknowledged.clear();
+    }
+
+    /// Reads every acknowledged item.
+    ///
+    /// # Errors
+    /// When one is missing or differs.
+    pub fn verify(&mut self) -> anyhow::Result<()> {
+        let read = |&number: &u64| match number.is_multiple_of(HASH_EVERY) {
+            true => Cmd::hget(key(number), "field"),
+            false => Cmd::get(key(number)),
+        };
+        for numbers in self.acknowledged.clone().chunks(PIPELINE) {
+            let replies = self.pipeline_without_errors(&numbers.iter().map(read).collect::<Vec<_>>())?;
+            for (&number, reply) in numbers.iter().zip(replies) {
+                ensure!(reply == Value::BulkString(value(number)), "{} is lost", key(number));
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends idempotent commands, and repeats them after errors that a busy machine causes.
+    fn pipeline_without_errors(&mut self, commands: &[Cmd]) -> anyhow::Result<Vec<Value>> {
+        let started = Instant::now();
+        loop {
+            let replies = self.pipeline(commands)?;
+            let Some(error) = replies.iter().find(|reply| matches!(reply, Value::ServerError(_))) else {
+                return Ok(replies);
+            };
+            if replies.iter().any(is_disk_full) || started.elapsed() > REPLY_TIMEOUT {
+                bail!("{:?}", replies.iter().find(|reply| is_disk_full(reply)).unwrap_or(error));
+            }
+            std::thread::sleep(RETRY_INTERVAL);
+        }
+    }
+
+    fn pipeline(&mut self, commands: &[Cmd]) -> anyhow::Result<Vec<Value>> {
+        self.connection
+            .send_packed_command(&commands.iter().flat_map(Cmd::get_packed_command).collect::<Vec<_>>())?;
+        commands.iter().map(|_| Ok(self.connection.recv_response()?)).collect()
+    }
+}
+
+/// The metrics of a node that have integer values.
+#[derive(Debug)]
+pub struct Metrics(BTreeMap<String, u64>);
+
+impl Metrics {
+    /// Reads them from a node's HTTP port.
+    ///
+    /// # Errors
+    /// When the node does not respond.
+    pub fn read(address: &str) -> anyhow::Result<Self> {
+        let (mut connection, mut page) = (TcpStream::connect(address)?, String::new());
+        connection.set_read_timeout(Some(REPLY_TIMEOUT))?;
+        connection.write_all(b"GET /metrics HTTP/1.0\r\n\r\n")?;
+        connection.read_to_string(&mut page)?;
+        let samples = page.lines().filter_map(|line| line.split_once(' '));
+        Ok(Self(samples.filter_map(|(name, value)| Some((name.to_owned(), value.parse().ok()?))).collect()))
+    }
+
+    /// The value of a metric.
+    ///
+    /// # Errors
+    /// When the node does not report it.
+    pub fn get(&self, name: &str) -> anyhow::Result<u64> {
+        self.0.get(name).copied().with_context(|| format!("no metric {name}"))
+    }
+}
+
+/// Retries a check until it passes.
+///
+/// # Errors
+/// The last error of the check, once the timeout has passed.
+pub fn eventually<T>(timeout: Duration, mut check: impl FnMut() -> anyhow::Result<T>) -> anyhow::Result<T> {
+    let started = Instant::now();
+    loop {
+        match check() {
+            Err(_) if started.elapsed() < timeout => std::thread::sleep(RETRY_INTERVAL),
+            outcome => return outcome,
+        }
+    }
+}
+
+/// Bytes that the files below a directory occupy: all of them except journals, and the journals.
+#[must_use]
+pub fn disk_use(directory: &std::path::Path) -> (u64, u64) {
+    use std::os::unix::fs::MetadataExt;
+    let of_entry = |entry: std::fs::DirEntry| match entry.metadata() {
+        Ok(file) if file.is_dir() => disk_use(&entry.path()),
+        Ok(file) if entry.path().extension().is_some_and(|extension| extension == "jnl") => {
+            (0, file.blocks() * 512)
+        }
+        Ok(file) => (file.blocks() * 512, 0),
+        // It was deleted meanwhile.
+        Err(_) => (0, 0),
+    };
+    let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
+    entries.map(of_entry).fold((0, 0), |sum, more| (sum.0 + more.0, sum.1 + more.1))
+}

@@ -1,0 +1,140 @@
+//! Rings whose disks are all full: scaling out, deleting, flushing and expiry each free the disks and bring writes back.
+
+use annulus_tests::capacity::{Filler, Metrics, disk_use, eventually};
+use annulus_tests::ring::{Ring, free_ports, supervise};
+use anyhow::ensure;
+use std::path::PathBuf;
+use std::process::Command;
+use std::time::{Duration, SystemTime};
+
+const DISK_BYTES: u64 = 256 << 20;
+/// The smallest node, with a reserve to match its disk.
+const ENVIRONMENT: [(&str, &str); 2] =
+    [("ANNULUS_MEMORY_BYTES", "268435456"), ("ANNULUS_DISK_RESERVE_BYTES", "33554432")];
+/// Tables of a node without data take less than this.
+const EMPTY_BYTES: u64 = 12 << 20;
+const TIMEOUT: Duration = Duration::from_secs(240);
+
+/// A file system of a fixed size, which is unmounted when dropped.
+struct Disk(PathBuf);
+
+impl Disk {
+    fn mount(path: PathBuf) -> anyhow::Result<Self> {
+        std::fs::create_dir(&path)?;
+        let size = format!("size={DISK_BYTES}");
+        let mounted = Command::new("mount").args(["-t", "tmpfs", "-o", &size, "none"]).arg(&path).status()?;
+        ensure!(mounted.success(), "mounting a file system requires root");
+        Ok(Self(path))
+    }
+}
+
+impl Drop for Disk {
+    fn drop(&mut self) {
+        let _ = Command::new("umount").arg("--lazy").arg(&self.0).status();
+    }
+}
+
+/// Three nodes, each on its own disk.
+struct SmallRing {
+    filler: Filler,
+    disks: Vec<Disk>,
+    ring: Ring,
+}
+
+impl SmallRing {
+    fn start() -> anyhow::Result<Self> {
+        let (dir, resp_port) = (tempfile::tempdir()?, free_ports()?);
+        let disks = (0..3).map(|node| Disk::mount(dir.path().join(format!("node-{node}"))));
+        let disks = disks.collect::<anyhow::Result<_>>()?;
+        let supervisor = supervise(dir.path(), resp_port, &ENVIRONMENT, &["--nodes", "3"])?;
+        let ring = Ring { supervisor, dir, resp_port };
+        Ok(Self { filler: Filler::connect(&ring.address(0))?, disks, ring })
+    }
+
+    /// A ring whose disks are full, and the bytes that it has accepted.
+    fn full() -> anyhow::Result<(Self, u64)> {
+        let mut ring = Self::start()?;
+        ensure!(ring.filler.fill(TIMEOUT)?, "the disks did not fill up");
+        let bytes = ring.filler.bytes();
+        ensure!(bytes > DISK_BYTES / 4, "only {bytes} bytes were accepted");
+        Ok((ring, bytes))
+    }
+
+    /// Waits until the tables of each node take no more than `bytes_max` of that node's metrics.
+    fn until_freed(&self, bytes_max: impl Fn(&Metrics) -> anyhow::Result<u64>) -> anyhow::Result<()> {
+        for (node, disk) in (0..).zip(&self.disks) {
+            eventually(TIMEOUT, || {
+                let metrics = Metrics::read(&format!("127.0.0.1:{}", self.ring.resp_port + 3000 + node))?;
+                let (table_bytes, bytes_max) = (disk_use(&disk.0).0, bytes_max(&metrics)?);
+                ensure!(
+                    table_bytes <= bytes_max,
+                    "node {node} uses {table_bytes} bytes, not {bytes_max}: {metrics:?}"
+                );
+                Ok(())
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Checks that the disks become empty and accept half as much as before.
+    fn until_empty_and_writable(&mut self, bytes_before: u64) -> anyhow::Result<()> {
+        self.until_freed(|_| Ok(EMPTY_BYTES))?;
+        self.filler.write(bytes_before / 2, TIMEOUT)?;
+        self.filler.verify()
+    }
+}
+
+impl Drop for SmallRing {
+    fn drop(&mut self) {
+        let _ = self.ring.stop();
+    }
+}
+
+#[test]
+fn scaling_out_frees_the_old_nodes_and_writes_resume() -> anyhow::Result<()> {
+    let (mut ring, bytes) = SmallRing::full()?;
+    ring.ring.scale(6)?;
+    ring.until_freed(|metrics| {
+        let live_bytes = metrics.get("annulus_stored_bytes")?;
+        ensure!(live_bytes < bytes * 2 / 3, "{live_bytes} of {bytes} bytes are still stored");
+        Ok(live_bytes * 13 / 10 + EMPTY_BYTES / 2)
+    })?;
+    ring.filler.write(bytes / 3, TIMEOUT)?;
+    ring.filler.verify()
+}
+
+#[test]
+fn deleting_keys_frees_the_disks_and_writes_resume() -> anyhow::Result<()> {
+    let (mut ring, bytes) = SmallRing::full()?;
+    ring.filler.delete_all()?;
+    ring.until_empty_and_writable(bytes)
+}
+
+#[test]
+fn flushall_frees_the_disks_and_writes_resume() -> anyhow::Result<()> {
+    let (mut ring, bytes) = SmallRing::full()?;
+    ring.filler.execute(&redis::cmd("FLUSHALL"))?;
+    ring.filler.forget();
+    ring.until_empty_and_writable(bytes)
+}
+
+#[test]
+fn expiry_frees_the_disks_and_writes_resume() -> anyhow::Result<()> {
+    let mut ring = SmallRing::start()?;
+    // All keys expire at one time. A machine that has not filled the disks by then gets twice as long.
+    let mut lifetime = Duration::from_secs(25);
+    loop {
+        let expires_at = SystemTime::UNIX_EPOCH.elapsed()? + lifetime;
+        ring.filler.expires_at_ms = Some(expires_at.as_millis().try_into()?);
+        if ring.filler.fill(lifetime)? {
+            break;
+        }
+        ring.filler.forget();
+        lifetime *= 2;
+        ensure!(lifetime < TIMEOUT, "the disks did not fill up");
+    }
+    let bytes = ring.filler.bytes();
+    ring.filler.expires_at_ms = None;
+    ring.filler.forget();
+    ring.until_empty_and_writable(bytes)
+}
