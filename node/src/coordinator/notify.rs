@@ -24,12 +24,14 @@ pub async fn notify_of_gone_keys(coordinator: Coordinator) {
         let mut gone = coordinator.parts.collector.next_gone().await;
         // The command that deletes a key tells so, unless nodes of earlier versions serve.
         let commands_tell = coordinator.all_tell_events();
-        gone.retain(|gone| Database::of(&gone.key).is_of_clients() && (gone.expired || !commands_tell));
+        gone.retain(|gone| {
+            Database::of(&gone.key).is_of_clients() && (gone.expired_at_ms.is_some() || !commands_tell)
+        });
         if gone.is_empty() || !anyone_listens(&coordinator).await {
             continue;
         }
-        for Gone { key, expired } in gone {
-            let event = KeyEvent::new(key, if expired { "expired" } else { "del" });
+        for Gone { key, expired_at_ms } in gone {
+            let event = KeyEvent::new(key, if expired_at_ms.is_some() { "expired" } else { "del" });
             for message in event.messages(Classes::default()) {
                 coordinator.publish(message).await;
             }

@@ -18,6 +18,8 @@ use tonic::Status;
 
 /// Most objects of one collection.
 pub(super) const OBJECTS_MAX: usize = 1024;
+/// Number of lookups after which other tasks get a turn.
+const LOOKUPS_PER_YIELD: u32 = 128;
 /// How long a peer may take to begin what it was sent.
 const PING_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -51,24 +53,30 @@ pub(super) async fn collect(leader: &Leader, request: &CollectRequest) -> Result
 /// Positions of the objects for which it is not so. What is said of the others is durable.
 async fn refused(installed: &Installed, replica: &Replica, request: &CollectRequest) -> Result<Vec<u32>, Status> {
     let hints_count = request.stage() == Stage::Check && !fault_injection::is("collected-despite-hints");
-    let find = || {
-        let mut refused = Vec::new();
-        for (position, object) in (0u32..).zip(&request.objects) {
-            let near = hints_count && replica.hints.any_near(installed.view.token(&object.key));
-            if near || !is_so(installed, replica, object).map_err(unreadable)? {
-                refused.push(position);
-            }
+    let failed_commits = replica.after_failures().await;
+    let mut refused = Vec::new();
+    for (position, object) in (0u32..).zip(&request.objects) {
+        yield_now_and_then(position).await;
+        let near = hints_count && replica.hints.any_near(installed.view.token(&object.key));
+        if near || !is_so(installed, replica, object).map_err(unreadable)? {
+            refused.push(position);
         }
-        Ok::<_, Status>(refused)
-    };
-    let mut refused = find()?;
-    // What was seen may have been on its way to the disk; now it is there, or has been taken back and is seen no more.
+    }
+    // The reads may have seen queued writes. After the barrier these are durable, unless a commit has failed.
     replica.committer().barrier().await?;
-    refused.extend(find()?);
+    if replica.failed_commits() != failed_commits {
+        return Err(Status::unavailable("a commit failed while the objects were checked"));
+    }
     if fault_injection::is("collected-unconfirmed") {
         refused.clear();
     }
     Ok(refused)
+}
+
+async fn yield_now_and_then(position: u32) {
+    if position % LOOKUPS_PER_YIELD == LOOKUPS_PER_YIELD - 1 {
+        tokio::task::yield_now().await;
+    }
 }
 
 /// A holder has this very object and finds it dead by its own clock; nobody else has anything of it, and nothing moves.
@@ -146,6 +154,7 @@ async fn settle(installed: &Installed, replica: &Replica, peers: &Peers) -> Resu
 async fn remove(installed: &Installed, replica: &Replica, objects: &[DeadObject]) -> Result<Vec<u32>, Status> {
     let (mut refused, mut removals) = (Vec::new(), Vec::new());
     for (position, object) in (0u32..).zip(objects) {
+        yield_now_and_then(position).await;
         let token = installed.view.token(&object.key);
         let placement = installed.placement(token);
         if !installed.me.is_some_and(|me| placement.names(me)) {

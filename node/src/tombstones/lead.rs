@@ -14,6 +14,7 @@ use dynamo::collect::{Collection, Stage};
 use dynamo::preference::MemberIndex;
 use dynamo::ring::Member;
 use futures::StreamExt;
+use futures::future::try_join_all;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
@@ -28,9 +29,11 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the first member may take: its pause, and a collection or two.
 const HANDED_OVER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Bytes of keys and notes in one collection, give or take one.
-pub(super) const KEYS_BYTES_MAX: usize = 1 << 20;
+const KEYS_BYTES_MAX: usize = 1 << 20;
 /// Most bytes of keys that an owner hands over; with more, a collection of its own costs little for each.
 const HANDED_OVER_BYTES_MAX: usize = 64 << 10;
+/// Interval between checks that all members are still reachable during a removal.
+const REACH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Owners whose objects wait for the next collection.
 const HANDED_OVER_MAX: usize = 256;
 /// After work that took long there is a pause of as many times that, so that others have most of the machine, but of no more than
@@ -45,14 +48,6 @@ pub(super) enum CollectError {
     Away(String),
     #[error(transparent)]
     Call(#[from] CallError),
-}
-
-/// What came of an attempt.
-pub(super) struct Removed {
-    /// How many objects are gone, without those that lost only notes.
-    pub objects: usize,
-    /// Whether the first member led it, while this node waited.
-    pub by_first: bool,
 }
 
 /// What leads members through the stages.
@@ -76,24 +71,46 @@ impl Leader {
         Self { ring, replica, peers, waiting, next: Mutex::new(Some(next)) }
     }
 
-    /// Has these objects removed everywhere.
-    pub async fn remove(&self, installed: &Installed, objects: &[DeadObject]) -> Result<Removed, CollectError> {
-        self.check_reach(installed)?;
-        let is_dead = |at: usize| objects.get(at).is_some_and(|object| object.notes.is_none());
-        let dead = (0..objects.len()).filter(|&at| is_dead(at)).count();
+    /// Removes objects from all replicas, and returns for each whether it is gone.
+    pub async fn remove(&self, installed: &Installed, objects: &[DeadObject]) -> Result<Vec<bool>, CollectError> {
+        // Without this, a member that hangs would stall the caller until a call times out.
+        let unreachable = async {
+            loop {
+                if let Err(error) = self.check_reach(installed) {
+                    return error;
+                }
+                tokio::time::sleep(REACH_CHECK_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            error = unreachable => Err(error),
+            removed = self.hand_over_or_lead(installed, objects) => removed,
+        }
+    }
+
+    /// Hands a few objects to the first member, or leads concurrent collections for many.
+    async fn hand_over_or_lead(
+        &self,
+        installed: &Installed,
+        objects: &[DeadObject],
+    ) -> Result<Vec<bool>, CollectError> {
         if objects.len() < OBJECTS_MAX
             && keys_bytes(objects) <= HANDED_OVER_BYTES_MAX
             && let Some(refused) = self.hand_over(installed, objects).await?
         {
-            let stay = refused.into_iter().filter(|&at| is_dead(at as usize)).count();
-            return Ok(Removed { objects: dead.saturating_sub(stay), by_first: true });
+            let refused: BTreeSet<u32> = refused.into_iter().collect();
+            return Ok((0..).take(objects.len()).map(|at| !refused.contains(&at)).collect());
         }
-        let removed = self.lead(installed, objects).await?;
-        Ok(Removed { objects: removed.into_iter().filter(|&at| is_dead(at)).count(), by_first: false })
+        let collections = batches(objects).map(|batch| async move {
+            let removed = self.lead(installed, batch).await?;
+            Ok::<_, CollectError>((0..batch.len()).map(|at| removed.contains(&at)).collect::<Vec<_>>())
+        });
+        Ok(try_join_all(collections.collect::<Vec<_>>()).await?.concat())
     }
 
-    /// While a member is away nothing can be removed.
-    fn check_reach(&self, installed: &Installed) -> Result<(), CollectError> {
+    /// Fails if a member is unreachable: nothing can be removed then.
+    pub fn check_reach(&self, installed: &Installed) -> Result<(), CollectError> {
         let members = installed.view.ring().members.iter().filter(|member| installed.me != Some(member.index));
         let is_up =
             |member: &&Member| self.peers.by_incarnation(member.incarnation).is_some_and(|peer| peer.is_up());
@@ -230,12 +247,30 @@ fn fitting(owners: &[HandedOver]) -> usize {
     owners.iter().take_while(fits).count().max(1)
 }
 
-pub(super) fn keys_bytes(objects: &[DeadObject]) -> usize {
-    objects.iter().map(|object| object.key.len() + object.notes.as_ref().map_or(0, Bytes::len)).sum()
+/// Splits objects into the batches that fit into one collection each.
+fn batches(mut objects: &[DeadObject]) -> impl Iterator<Item = &[DeadObject]> {
+    std::iter::from_fn(move || {
+        let mut bytes = 0;
+        let fits = |object: &&DeadObject| {
+            bytes += object_bytes(object);
+            bytes <= KEYS_BYTES_MAX
+        };
+        let count = objects.iter().take(OBJECTS_MAX).take_while(fits).count().max(1);
+        objects.split_off(..count)
+    })
+}
+
+fn keys_bytes(objects: &[DeadObject]) -> usize {
+    objects.iter().map(object_bytes).sum()
+}
+
+/// The size of an object's key and notes.
+pub(super) fn object_bytes(object: &DeadObject) -> usize {
+    object.key.len() + object.notes.as_ref().map_or(0, Bytes::len)
 }
 
 /// The pause after work that took so long.
-pub(super) fn pause_after(took: Duration, pause_min: Duration) -> Duration {
+fn pause_after(took: Duration, pause_min: Duration) -> Duration {
     (took * PAUSE_PER_WORK).clamp(pause_min, pause_min * PAUSE_LONGEST)
 }
 
@@ -252,6 +287,17 @@ fn message_stage(stage: Stage) -> collect_request::Stage {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn batches_are_bounded_in_objects_and_bytes() {
+        let sizes = |objects: usize, key_bytes: usize| {
+            let objects = vec![DeadObject { key: vec![7; key_bytes].into(), hash: 0, notes: None }; objects];
+            batches(&objects).map(<[_]>::len).collect::<Vec<_>>()
+        };
+        assert_eq!(sizes(2 * OBJECTS_MAX + 1, 1), [OBJECTS_MAX, OBJECTS_MAX, 1]);
+        assert_eq!(sizes(3, KEYS_BYTES_MAX / 2), [2, 1]);
+        assert_eq!(sizes(2, KEYS_BYTES_MAX + 1), [1, 1]);
+    }
 
     #[test]
     fn a_collection_takes_as_many_owners_as_fit() {

@@ -1,80 +1,45 @@
-//! Pages of collections that are gone, and fields of hashes that have expired: the collector comes by them, and they are removed in
-//! transactions, some at a time. So does it by what a node that has ended was about to move to another hash slot, and by what
-//! was kept of such moves for backups.
+//! What a scan finds to sweep in a hash slot: pages of deleted collections, expired hash fields, and moved data that was retained for
+//! backups.
 
-use super::Collector;
+use super::collect::{Collector, is_moving};
+use super::scan::{Budget, Scanned, units};
+use super::sweep::{Orphans, STEP_BYTES_MAX, Sweep};
 use crate::replica::{Replica, storage_key};
+use crate::ring_state::Installed;
 use crate::storage::EngineError;
 use annulus_engine::DiskSpace;
-use annulus_redis::collections::{PageKey, named_by};
+use annulus_redis::collections::{PageKey, is_page, named_by};
 use annulus_redis::rdb::Taken;
-use annulus_redis::store::{Consistency, HELD_BYTES_MAX, KeyValue};
-use annulus_redis::{AcrossSlots, Backups, events_of_program, expire_program, has_left_fields, sweep_program};
 use bytes::Bytes;
 use dynamo::object::Object;
 use dynamo::ring::RingView;
-use dynamo::token::slot;
-use std::collections::HashMap;
-use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
-use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
+use std::collections::BTreeMap;
 
-/// Most pages that are deleted in one step, and bytes of them: it reads them first.
-const PAGES_MAX: usize = 512;
-const BYTES_MAX: usize = HELD_BYTES_MAX / 2;
-/// Most pages of a collection that are deleted in one round.
-const NOTED_MAX: usize = 16 * PAGES_MAX;
-/// Most collections of a hash slot that are looked at in one round.
-const COLLECTIONS_MAX: usize = 4096;
-/// Most moves of a hash slot of which what was kept is deleted in one round.
+/// Maximum memory for the sweeps that one scan finds, and the memory for each besides its key and its page numbers.
+const FOUND_BYTES_MAX: usize = 4 << 20;
+const SWEEP_BYTES: usize = 256;
+/// Maximum number of live collections that a scan remembers, to spare two lookups for each of their pages.
+const LIVE_MAX: usize = 65_536;
+/// Maximum number of retained moves of a slot that one sweep deletes.
 const KEPT_MAX: usize = 16_384;
-/// Most bytes that a hash slot keeps for backups, which hold them in memory, and what each move counts for besides.
+/// Maximum bytes that a slot retains for backups, which hold them in memory, and the overhead of each move.
 const KEPT_BYTES_MAX: usize = 64 << 20;
 const KEPT_NOTE_BYTES: usize = 256;
-/// Nothing is kept once less than this part of a disk is free above its reserve, and less than so many bytes.
+/// Nothing is retained once less than this fraction of a disk is free above its reserve, and less than this many bytes.
 const FREE_PART_MIN: u64 = 10;
 const FREE_BYTES_MIN: u64 = 2 << 30;
 
-/// What is to be removed in one step.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Sweep {
-    /// Pages without a collection, or one that says which others are not used.
-    Pages(Vec<Bytes>),
-    /// Some fields of this hash that have expired.
-    Fields(Bytes),
-    /// What a node has left that was to move something to another slot, by its note.
-    Transfer(Bytes),
-    /// What was kept of such moves in one slot for backups that have ended, by its notes.
-    Kept(Vec<Bytes>),
-    /// Nothing yet: it is asked which backups have ended. Without room, nothing is kept for any of them any more.
-    Backups { has_room: bool },
-}
-
-impl Sweep {
-    /// Whether it need not wait beside another one. What is left of a slot is found again.
-    pub(super) fn is_covered_by(&self, other: &Self) -> bool {
-        let slot_of = |notes: &[Bytes]| notes.first().map(|note| slot(note));
-        match (self, other) {
-            (Self::Kept(notes), Self::Kept(others)) => slot_of(notes) == slot_of(others),
-            _ => self == other,
-        }
-    }
-}
-
-/// Notes that were found in a hash slot, and are kept for backups.
+/// The finished moves that a slot retains for backups.
 #[derive(Default)]
 pub(super) struct Kept {
     needless: Vec<Bytes>,
     are_needed: bool,
     bytes: usize,
-    /// Large collections that were moved. Their pages count, too.
-    collections: Vec<u64>,
 }
 
 impl Kept {
-    /// Takes note of one.
-    pub(super) fn add(&mut self, note: Bytes, is_needed: bool) {
+    /// Adds the record of a move.
+    pub fn add(&mut self, note: Bytes, is_needed: bool) {
         self.are_needed |= is_needed;
         self.bytes += KEPT_NOTE_BYTES;
         if !is_needed && self.needless.len() < KEPT_MAX {
@@ -82,25 +47,23 @@ impl Kept {
         }
     }
 
-    /// Counts any other object, if it is what was moved.
-    pub(super) fn count(&mut self, key: &[u8], object: &Object, bytes: usize) {
-        if Taken::is_content(key) {
-            self.bytes += bytes;
-            self.collections.extend(named_by(object).take(COLLECTIONS_MAX - self.collections.len()));
+    /// Counts an object if it holds moved data.
+    pub fn count(&mut self, item: &Scanned) {
+        if Taken::is_content(&item.key) {
+            self.bytes += item.bytes();
         }
     }
 
-    /// Counts the pages of what was moved, once all of the slot are known.
-    pub(super) fn count_pages(&mut self, pages: &Pages) {
-        let found = self.collections.iter().filter_map(|tree| pages.by_collection.get(tree));
-        self.bytes += found.flatten().map(|(_, bytes)| bytes).sum::<usize>();
-    }
-
-    /// What is to be done about them. `spare`: the disk, without its reserve. Once that is full, what is kept could not even be deleted.
-    pub(super) fn sweeps(self, spare: impl FnOnce() -> Option<DiskSpace>) -> impl Iterator<Item = Sweep> {
+    /// The sweeps for these moves. `page_bytes`: the pages of the moved collections. `spare`: the disk without its reserve. Once that
+    /// is full, retained data could not even be deleted.
+    pub fn sweeps<F: FnOnce() -> Option<DiskSpace>>(
+        self,
+        page_bytes: usize,
+        spare: F,
+    ) -> impl Iterator<Item = Sweep> + use<F> {
         let is_free = |disk: DiskSpace| disk.bytes_free >= FREE_BYTES_MIN.min(disk.bytes_total / FREE_PART_MIN);
-        // What earlier backups have left is about to go.
-        let is_little = self.bytes <= KEPT_BYTES_MAX || !self.needless.is_empty();
+        // The data of earlier backups is about to be deleted.
+        let is_little = self.bytes + page_bytes <= KEPT_BYTES_MAX || !self.needless.is_empty();
         let backups =
             self.are_needed.then(|| Sweep::Backups { has_room: is_little && spare().is_none_or(is_free) });
         let needless = (!self.needless.is_empty()).then_some(Sweep::Kept(self.needless));
@@ -108,123 +71,115 @@ impl Kept {
     }
 }
 
-/// Pages that were found in a hash slot.
+/// The garbage in the collections of a slot.
 #[derive(Default)]
 pub(super) struct Pages {
-    /// By their collection, with how many bytes they have.
-    by_collection: HashMap<u64, Vec<(PageKey, usize)>>,
-    /// Those that say which others are not used any more.
-    of_unused: Vec<PageKey>,
+    /// The collections that a key names, each with whether that key holds moved data.
+    live: BTreeMap<u64, bool>,
+    /// The collections that no key names, as far as this node knows.
+    orphans: BTreeMap<u64, Orphans>,
+    /// Pages that list unused pages, each with the length of its list.
+    unused: Vec<(Bytes, usize)>,
+    /// Hashes with expired fields, each with its size and whether it has pages.
+    fields: Vec<(Bytes, usize, bool)>,
+    found_bytes: usize,
+    /// Whether unused pages were left out for lack of memory.
+    is_partial: bool,
+    /// The size of all pages, and of the pages of moved collections.
+    bytes: usize,
+    pub moved_bytes: usize,
 }
 
 impl Pages {
-    /// Takes note of a key that may be a page.
-    pub(super) fn add(&mut self, key: &Bytes, bytes: usize) {
-        let Some(page) = PageKey::of_stored(key) else { return };
-        if page.is_of_unused() && self.of_unused.len() < COLLECTIONS_MAX {
-            self.of_unused.push(page);
+    /// Inspects an object, which may be a page.
+    pub fn add(&mut self, replica: &Replica, view: &RingView, item: &Scanned) -> Result<(), EngineError> {
+        let is_live_page = is_page(&item.key) && item.object.visible(0).is_some();
+        let Some(page) = is_live_page.then(|| PageKey::of_stored(&item.key)).flatten() else { return Ok(()) };
+        self.bytes += item.bytes();
+        if !self.live.contains_key(&page.tree) && !self.orphans.contains_key(&page.tree) {
+            self.classify(replica, view, page)?;
         }
-        if self.by_collection.len() < COLLECTIONS_MAX || self.by_collection.contains_key(&page.tree) {
-            let pages = self.by_collection.entry(page.tree).or_default();
-            // One more tells that there are others.
-            if pages.len() <= NOTED_MAX {
-                pages.push((page, bytes));
+        if self.live.get(&page.tree) == Some(&true) {
+            self.moved_bytes += item.bytes();
+        }
+        let has_room = self.found_bytes < FOUND_BYTES_MAX;
+        if page.is_of_unused() {
+            self.is_partial |= !has_room;
+            if has_room {
+                self.found_bytes += SWEEP_BYTES;
+                self.unused.push((item.owned_key(), item.bytes() / size_of::<u64>()));
             }
+        } else if let Some(orphans) = self.orphans.get_mut(&page.tree) {
+            // Each collection gets one page at least, so that every scan makes progress.
+            if has_room || orphans.pages.is_empty() {
+                self.found_bytes += size_of::<(u64, usize)>();
+                orphans.pages.push((page.number, item.bytes()));
+            } else {
+                orphans.is_partial = true;
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds a hash with expired fields. If there is no room, its slot stays due.
+    pub fn add_expired_fields(&mut self, hash: &Scanned) {
+        if self.found_bytes < FOUND_BYTES_MAX {
+            self.found_bytes += SWEEP_BYTES + hash.key.len();
+            self.fields.push((hash.owned_key(), hash.bytes(), named_by(&hash.object).next().is_some()));
         }
     }
 
-    /// Those whose collection is gone, as far as this node knows, by collection; and each that says which others are not used.
-    pub(super) fn unnamed(self, replica: &Replica, view: &RingView) -> Result<Vec<Sweep>, EngineError> {
+    /// Finds out whether a key names the collection of a page.
+    fn classify(&mut self, replica: &Replica, view: &RingView, page: PageKey) -> Result<(), EngineError> {
         let read = |key: &Bytes| {
             let stored = replica.stored(&storage_key(view.token(key), key))?;
             Ok::<_, EngineError>(stored.and_then(|stored| Object::decode(stored).ok()).unwrap_or_default())
         };
-        let mut unnamed: Vec<Sweep> =
-            self.of_unused.iter().map(|page| Sweep::Pages(vec![page.stored()])).collect();
-        for (tree, mut pages) in self.by_collection {
-            let owner = read(&PageKey { number: 0, ..pages[0].0 }.stored())?;
-            if let Some(key) = owner.visible(0).map(|visible| visible.string()) {
-                let object = read(&key)?;
-                // One that has expired is removed like any key, by the clocks of all holders, and its pages after that.
-                if object.visible(0).is_some() && named_by(&object).any(|named| named == tree) {
-                    continue;
-                }
+        let first = PageKey { number: 0, ..page };
+        let key = read(&first.stored())?.visible(0).map(|visible| Bytes::copy_from_slice(&visible.string()));
+        let object = key.as_ref().map(read).transpose()?.unwrap_or_default();
+        // An expired collection is removed like any key, by the clocks of all replicas, and its pages after that.
+        if object.visible(0).is_some() && named_by(&object).any(|named| named == page.tree) {
+            if self.live.len() >= LIVE_MAX {
+                self.live.clear();
             }
-            // The one that names the key goes last.
-            pages.sort_unstable_by_key(|(page, _)| std::cmp::Reverse(page.number));
-            pages.truncate(NOTED_MAX);
-            unnamed.extend(steps(pages).map(Sweep::Pages));
+            self.live.insert(page.tree, key.is_some_and(|key| Taken::is_content(&key)));
+        } else if self.found_bytes < FOUND_BYTES_MAX {
+            self.found_bytes += SWEEP_BYTES + key.as_ref().map_or(0, Bytes::len);
+            let key_bytes = object.encoded_len();
+            self.orphans
+                .insert(page.tree, Orphans { first, key, key_bytes, pages: Vec::new(), is_partial: false });
+        } else {
+            self.is_partial = true;
         }
-        Ok(unnamed)
+        Ok(())
     }
-}
 
-/// As many pages in each step as can be deleted together.
-fn steps(pages: Vec<(PageKey, usize)>) -> impl Iterator<Item = Vec<Bytes>> {
-    let mut left = pages.into_iter().peekable();
-    std::iter::from_fn(move || {
-        let (first, mut bytes) = left.next()?;
-        let mut step = vec![first.stored()];
-        while step.len() < PAGES_MAX
-            && let Some((page, more)) = left.next_if(|(_, more)| bytes + more <= BYTES_MAX)
-        {
-            bytes += more;
-            step.push(page.stored());
+    /// Queues the sweeps, and rewards the budget for those that are new.
+    pub fn queue_sweeps(self, collector: &Collector, installed: &Installed, slot: u16, budget: &mut Budget) {
+        let is_moving = is_moving(installed, slot);
+        if self.is_partial || (is_moving && !(self.orphans.is_empty() && self.unused.is_empty())) {
+            collector.mark_unswept(slot);
         }
-        Some(step)
-    })
-}
-
-/// Removes, until shutdown, what the collector finds: pages without a collection, and fields that have expired. And it ends what others
-/// have left half way.
-pub async fn sweep_collections(store: Arc<dyn KeyValue>, collector: Arc<Collector>, shutdown: CancellationToken) {
-    let across_slots = AcrossSlots::new(store.clone());
-    loop {
-        let sweep = tokio::select! {
-            () = shutdown.cancelled() => return,
-            sweep = collector.next_sweep() => sweep,
-        };
-        let (keys, program) = match &sweep {
-            Sweep::Pages(pages) => (pages.clone(), sweep_program(pages.clone())),
-            Sweep::Fields(key) => (vec![key.clone()], expire_program(key.clone(), store.broker().events.is_any())),
-            Sweep::Transfer(note) => {
-                if let Err(error) = across_slots.end_transfer(note).await {
-                    tracing::debug!(%error, slot = slot(note), "ending what moves something to another slot");
-                    collector.look_again(slot(note));
-                }
-                continue;
-            }
-            // If these fail, the collector comes by again.
-            Sweep::Kept(notes) => {
-                if let Err(error) = across_slots.forget_kept(notes).await {
-                    tracing::debug!(%error, "deleting what was kept for backups");
-                }
-                continue;
-            }
-            Sweep::Backups { has_room } => {
-                match Backups::ended_below(&*store, *has_room).await {
-                    Ok(number) => collector.backups_ended_below.store(number, Relaxed),
-                    Err(error) => tracing::debug!(%error, "asking which backups have ended"),
-                }
-                continue;
-            }
-        };
-        let Some(slot) = keys.first().map(|key| slot(key)) else { continue };
-        let began = Instant::now();
-        let swept = store.transact(keys, program, Consistency::default()).await;
-        if let (Sweep::Fields(_), Ok(reply)) = (&sweep, &swept) {
-            store.tell(&events_of_program(reply.clone()));
+        if is_moving {
+            return;
         }
-        match swept {
-            Ok(reply) if has_left_fields(reply.clone()) => {
-                collector.add_sweeps(slot, [sweep]);
-                // Clients of the hash have half of the time.
-                shutdown.run_until_cancelled(tokio::time::sleep(began.elapsed())).await;
-            }
-            Ok(_) => {}
-            Err(error) => {
-                tracing::debug!(%error, slot, "removing parts of collections");
-                collector.look_again(slot);
+        // Only the transaction finds out which pages it has to read.
+        let page_bytes = self.bytes.min(STEP_BYTES_MAX / 8);
+        let orphans =
+            self.orphans.into_values().filter(|orphans| !orphans.pages.is_empty()).map(|orphans| {
+                (orphans.pages.iter().map(|(_, bytes)| units(*bytes)).sum(), Sweep::Pages(orphans))
+            });
+        let unused = self
+            .unused
+            .into_iter()
+            .map(|(list, pages)| (pages as i64, Sweep::Unused { list, pages, held_bytes: page_bytes }));
+        let fields = self.fields.into_iter().map(|(key, bytes, has_pages)| {
+            (units(bytes), Sweep::Fields { key, held_bytes: bytes + if has_pages { page_bytes } else { 0 } })
+        });
+        for (units, sweep) in orphans.chain(unused).chain(fields) {
+            if collector.queue_sweep(slot, sweep) {
+                budget.reward(units);
             }
         }
     }
@@ -235,25 +190,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_kept_for_backups_has_a_bound_and_fills_no_disk() {
+    fn data_retained_for_backups_is_bounded_and_fills_no_disk() {
         let has_room = |moves, bytes_free| {
             let mut kept = Kept::default();
             (0..moves).for_each(|_| kept.add(Bytes::new(), true));
-            let sweeps: Vec<_> = kept.sweeps(|| Some(DiskSpace { bytes_free, bytes_total: 1 << 30 })).collect();
+            let sweeps: Vec<_> = kept.sweeps(0, || Some(DiskSpace { bytes_free, bytes_total: 1 << 30 })).collect();
             sweeps == [Sweep::Backups { has_room: true }]
         };
         assert!(has_room(100_000, 200 << 20));
         assert!(!has_room(300_000, 200 << 20) && !has_room(1, 100 << 20));
-    }
-
-    #[test]
-    fn a_step_has_no_more_pages_than_can_be_read_together() {
-        let pages = |count: u64, bytes: usize| {
-            (0..count).map(|number| (PageKey { slot: 1, tree: 7, number }, bytes)).collect::<Vec<_>>()
-        };
-        let sizes = |pages| steps(pages).map(|step| step.len()).collect::<Vec<_>>();
-        assert_eq!(sizes(pages(1100, 4096)), [512, 512, 76]);
-        assert_eq!(sizes(pages(5, BYTES_MAX / 2)), [2, 2, 1]);
-        assert_eq!(sizes(pages(2, BYTES_MAX * 2)), [1, 1], "one that is too large goes alone");
     }
 }

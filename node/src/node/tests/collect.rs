@@ -1,15 +1,18 @@
 //! What a holder does, and lets others do, about notes.
 
 use super::late::with_peers;
-use super::{Holder, TIMEOUT, object};
+use super::{Holder, NodeParts, TIMEOUT, object};
 use crate::config::Limits;
 use crate::net;
 use annulus_proto::uuid_bytes;
-use annulus_proto::v1::{CollectRequest, DeadObject, collect_request::Stage};
+use annulus_proto::v1::{CollectRequest, DeadObject, SignedRing, collect_request::Stage};
+use annulus_redis::collections::PageKey;
 use annulus_redis::database::Database;
 use bytes::Bytes;
 use dynamo::object::Object;
 use dynamo::preference::MemberIndex;
+use dynamo::ring::to_json;
+use dynamo::token::slot;
 use futures::FutureExt;
 use uuid::Uuid;
 
@@ -56,7 +59,7 @@ async fn finds_transfer(holder: &Holder, is_led_by: impl Fn(MemberIndex) -> bool
     std::thread::sleep(2 * Limits::default().collect_pause);
     drop(commits);
     stored.await.unwrap();
-    let found = tokio::time::timeout(TIMEOUT, collector.next_sweep()).await.is_ok();
+    let found = tokio::time::timeout(TIMEOUT, collector.moves.next()).await.is_ok();
     collecting.abort();
     found
 }
@@ -76,4 +79,29 @@ async fn a_transfer_is_ended_while_its_partition_moves() {
     answers.add_permits(10_000);
     holder.begin_to_move().await;
     assert!(finds_transfer(&holder, |first| first == MemberIndex(0)).await);
+}
+
+/// Nothing marks the slot as due at a node that has copied the pages of a collection that was overwritten before.
+#[tokio::test]
+async fn unused_pages_are_found_after_their_partition_has_moved() {
+    let holder = Holder::start(net::tcp_connector()).await;
+    let NodeParts { replica, collector, ring, .. } = &*holder.parts;
+    let page = PageKey { slot: slot(holder.led_key().as_bytes()), tree: 7, number: 1 }.stored();
+    replica.store(holder.view.token(&page), &page, object(&["page"]), holder.view.epoch()).await.unwrap();
+    let collecting = tokio::spawn(collector.clone().run());
+    let mut moved = holder.view.ring().clone();
+    // The collector compares each ring with that of its previous round.
+    let keep_moving = async {
+        loop {
+            moved.epoch += 1;
+            moved.partitions.iter_mut().for_each(|placement| placement.epoch = moved.epoch);
+            ring.install(SignedRing::unsigned(to_json(&moved)), || {}).await.unwrap();
+            tokio::time::sleep(Limits::default().collect_pause).await;
+        }
+    };
+    tokio::select! {
+        () = keep_moving => {}
+        found = tokio::time::timeout(TIMEOUT, collector.collections.next()) => assert!(found.is_ok()),
+    }
+    collecting.abort();
 }

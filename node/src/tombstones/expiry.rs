@@ -1,0 +1,271 @@
+//! Expiry of keys: the schedule of those that expire soon, and the bookkeeping for `expired` events.
+//!
+//! A scan of a hash slot schedules its next expiries, as many as fit into memory. The slot is scanned again only when a key expires
+//! that is not scheduled. So writes maintain no index, and a key is usually scanned once.
+
+use bytes::{Buf, BufMut, Bytes};
+use dynamo::token::Token;
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, BinaryHeap};
+use tokio::sync::Notify;
+
+/// Keys that expire later than this are not scheduled yet, in milliseconds.
+const HORIZON_MS: u64 = 600_000;
+/// Expiries and deletions that are older than this have no event, in milliseconds.
+pub(super) const EVENT_AGE_MAX_MS: u64 = 60_000;
+/// Maximum memory for the expiries that one scan sorts, and for events that wait to be published.
+const UPCOMING_BYTES_MAX: usize = 8 << 20;
+const GONE_BYTES_MAX: usize = 8 << 20;
+/// Memory for a key in either of them, besides its bytes.
+const KEY_OVERHEAD_BYTES: usize = 64;
+/// The time and the length that precede a key in the schedule.
+const HEADER_BYTES: usize = 12;
+
+/// When a key expires. The token orders keys that expire in the same millisecond.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Expiry {
+    pub at_ms: u64,
+    pub token: Token,
+}
+
+/// The earliest expiries that a scan has found.
+#[derive(Default)]
+pub(super) struct Upcoming {
+    keys: BinaryHeap<(Expiry, Bytes)>,
+    bytes: usize,
+    /// The earliest expiry that is not among them. All of `keys` are earlier.
+    left_out: Option<Expiry>,
+}
+
+impl Upcoming {
+    pub fn add(&mut self, expiry: Expiry, key: &[u8], now_ms: u64) {
+        if self.left_out.is_some_and(|left_out| expiry >= left_out) {
+            return;
+        }
+        if expiry.at_ms > now_ms.saturating_add(HORIZON_MS) {
+            self.left_out = Some(expiry);
+            return;
+        }
+        self.bytes += key.len() + KEY_OVERHEAD_BYTES;
+        self.keys.push((expiry, Bytes::copy_from_slice(key)));
+        while self.bytes > UPCOMING_BYTES_MAX
+            && let Some((latest, key)) = self.keys.pop()
+        {
+            self.bytes -= key.len() + KEY_OVERHEAD_BYTES;
+            self.left_out = Some(latest);
+        }
+    }
+}
+
+/// Keys with the times at which they expire, ascending.
+pub(super) type Expiring = Vec<(u64, Bytes)>;
+
+/// The outcome of scheduling a slot.
+pub(super) struct Scheduled {
+    /// Keys that have expired already. They are not in the schedule.
+    pub expired: Expiring,
+    /// The number of keys in the schedule; zero if the previous schedule of the slot had not run out.
+    pub new_keys: usize,
+    /// When the first key expires that is in neither.
+    pub rescan_at_ms: Option<u64>,
+}
+
+/// The next expiries of each slot. A key may have changed since it was scheduled.
+pub(super) struct Schedule {
+    /// Times, key lengths and keys, ascending by time; and the size of that buffer.
+    slots: BTreeMap<u16, (Bytes, usize)>,
+    bytes: usize,
+    bytes_max: usize,
+}
+
+impl Schedule {
+    pub fn new(bytes_max: usize) -> Self {
+        Self { slots: BTreeMap::new(), bytes: 0, bytes_max }
+    }
+
+    /// Replaces the schedule of a slot. `share`: the fraction of the memory that the slot may use.
+    pub fn replace(&mut self, slot: u16, upcoming: Upcoming, now_ms: u64, share: f64) -> Scheduled {
+        self.take_expired(slot, now_ms);
+        let had_run_out = !self.slots.contains_key(&slot);
+        self.remove(slot);
+        let allowed = ((self.bytes_max as f64 * share) as usize).min(self.bytes_max - self.bytes);
+        let rescan_at_ms = upcoming.left_out.map(|expiry| expiry.at_ms);
+        let (mut scheduled, mut packed) =
+            (Scheduled { expired: Vec::new(), new_keys: 0, rescan_at_ms }, Vec::new());
+        for (Expiry { at_ms, .. }, key) in upcoming.keys.into_sorted_vec() {
+            if at_ms <= now_ms {
+                scheduled.expired.push((at_ms, key));
+            } else if packed.len() + HEADER_BYTES + key.len() <= allowed {
+                packed.put_u64(at_ms);
+                packed.put_u32(key.len() as u32);
+                packed.put_slice(&key);
+                scheduled.new_keys += usize::from(had_run_out);
+            } else {
+                scheduled.rescan_at_ms = Some(at_ms);
+                break;
+            }
+        }
+        if !packed.is_empty() {
+            self.bytes += packed.len();
+            self.slots.insert(slot, (Bytes::copy_from_slice(&packed), packed.len()));
+        }
+        scheduled
+    }
+
+    /// The slots with a key that has expired.
+    pub fn due_slots(&self, now_ms: u64) -> Vec<u16> {
+        self.slots.iter().filter(|(_, (packed, _))| starts_by(packed, now_ms)).map(|(&slot, _)| slot).collect()
+    }
+
+    /// Takes the keys of a slot that have expired.
+    pub fn take_expired(&mut self, slot: u16, now_ms: u64) -> Expiring {
+        let mut expired = Vec::new();
+        let Some((packed, _)) = self.slots.get_mut(&slot) else { return expired };
+        while starts_by(packed, now_ms) {
+            let (at_ms, length) = (packed.get_u64(), packed.get_u32());
+            expired.push((at_ms, packed.split_to(length as usize)));
+        }
+        if packed.is_empty() {
+            self.remove(slot);
+        }
+        expired
+    }
+
+    pub fn remove(&mut self, slot: u16) {
+        self.bytes -= self.slots.remove(&slot).map_or(0, |(_, bytes)| bytes);
+    }
+}
+
+fn starts_by(packed: &[u8], now_ms: u64) -> bool {
+    packed.first_chunk().is_some_and(|at_ms| u64::from_be_bytes(*at_ms) <= now_ms)
+}
+
+/// The latest expiry of each slot that has had an event.
+///
+/// Every node announces the expiries of a slot in ascending order. So one watermark for each slot detects all duplicates, also when
+/// two nodes announce them, as during a failover.
+pub(super) struct Watermarks {
+    /// Earlier expiries may have had an event before this process started.
+    started_ms: u64,
+    slots: Mutex<BTreeMap<u16, Expiry>>,
+}
+
+impl Watermarks {
+    pub fn since(started_ms: u64) -> Self {
+        Self { started_ms, slots: Mutex::default() }
+    }
+
+    /// Whether an expiry has yet to have its event.
+    pub fn is_new(&self, expiry: Expiry, now_ms: u64) -> bool {
+        self.is_above(self.slots.lock().get(&expiry.token.slot()), expiry, now_ms)
+    }
+
+    /// Raises the watermark to an expiry if that [is new](Self::is_new), and returns whether it was.
+    pub fn advance(&self, expiry: Expiry, now_ms: u64) -> bool {
+        let mut slots = self.slots.lock();
+        let is_new = self.is_above(slots.get(&expiry.token.slot()), expiry, now_ms);
+        if is_new {
+            slots.insert(expiry.token.slot(), expiry);
+        }
+        is_new
+    }
+
+    fn is_above(&self, watermark: Option<&Expiry>, expiry: Expiry, now_ms: u64) -> bool {
+        // A clock that was far ahead must not suppress events until the others have caught up with it.
+        let watermark = watermark.filter(|watermark| watermark.at_ms <= now_ms.saturating_add(EVENT_AGE_MAX_MS));
+        let is_recent = expiry.at_ms > self.started_ms.min(now_ms).max(now_ms.saturating_sub(EVENT_AGE_MAX_MS));
+        is_recent && watermark.is_none_or(|watermark| expiry > *watermark)
+    }
+}
+
+/// A key that has expired or was deleted.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Gone {
+    /// The key as it is stored.
+    pub key: Bytes,
+    /// When it expired, in milliseconds since 1970; `None`: it was deleted.
+    pub expired_at_ms: Option<u64>,
+}
+
+/// Keys whose events wait to be published. Events are dropped while it is full.
+#[derive(Default)]
+pub(super) struct GoneKeys {
+    /// The keys, and the memory that they take.
+    queue: Mutex<(Vec<Gone>, usize)>,
+    filled: Notify,
+}
+
+impl GoneKeys {
+    pub fn push(&self, gone: Gone) {
+        let (keys, bytes) = &mut *self.queue.lock();
+        if *bytes < GONE_BYTES_MAX {
+            *bytes += gone.key.len() + KEY_OVERHEAD_BYTES;
+            keys.push(gone);
+            self.filled.notify_one();
+        }
+    }
+
+    /// Takes all keys, once there are any.
+    pub async fn take(&self) -> Vec<Gone> {
+        loop {
+            let (keys, _) = std::mem::take(&mut *self.queue.lock());
+            if !keys.is_empty() {
+                return keys;
+            }
+            self.filled.notified().await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(at_ms: u64) -> Expiry {
+        Expiry { at_ms, token: Token(7) }
+    }
+
+    fn upcoming(times: impl IntoIterator<Item = u64>, key: &[u8]) -> Upcoming {
+        let mut upcoming = Upcoming::default();
+        times.into_iter().for_each(|at_ms| upcoming.add(at(at_ms), key, 100));
+        upcoming
+    }
+
+    fn times(keys: &Expiring) -> Vec<u64> {
+        keys.iter().map(|(at_ms, _)| *at_ms).collect()
+    }
+
+    #[test]
+    fn a_slot_is_rescanned_at_the_first_expiry_that_is_not_scheduled() {
+        let mut schedule = Schedule::new(4 * (HEADER_BYTES + 3));
+        let first = schedule.replace(1, upcoming([400, 90, 300, 200, 100], b"key"), 100, 0.5);
+        assert_eq!((times(&first.expired), first.new_keys, first.rescan_at_ms), (vec![90, 100], 2, Some(400)));
+        let second = schedule.replace(2, upcoming([250, 350, 450], b"key"), 100, 1.0);
+        assert_eq!((second.new_keys, second.rescan_at_ms), (2, Some(450)), "the memory is used up");
+        assert_eq!(schedule.due_slots(200), [1]);
+        assert_eq!(schedule.take_expired(1, 299), [(200, Bytes::from_static(b"key"))]);
+        assert_eq!(times(&schedule.take_expired(1, 1000)), [300]);
+        let far = 101 + HORIZON_MS;
+        let third = schedule.replace(3, upcoming([far + 1, 500, far, far + 2], b"key"), 100, 1.0);
+        assert_eq!((third.new_keys, third.rescan_at_ms), (1, Some(far)));
+        assert_eq!(schedule.replace(3, upcoming([500], b"key"), 100, 1.0).new_keys, 0, "a rescan adds nothing");
+    }
+
+    #[test]
+    fn a_scan_keeps_the_earliest_expiries_within_its_memory() {
+        let key = vec![0; UPCOMING_BYTES_MAX / 2 - KEY_OVERHEAD_BYTES];
+        let scheduled = Schedule::new(0).replace(1, upcoming([50, 30, 40, 10, 45], &key), 100, 1.0);
+        assert_eq!((times(&scheduled.expired), scheduled.rescan_at_ms), (vec![10, 30], Some(40)));
+    }
+
+    #[test]
+    fn an_expiry_has_one_event_at_most() {
+        let watermarks = Watermarks::since(1000);
+        let events = [1000, 1500, 1500, 1200, 1600].map(|at_ms| watermarks.advance(at(at_ms), 2000));
+        assert_eq!(events, [false, true, false, false, true]);
+        assert!(watermarks.advance(Expiry { token: Token(8), ..at(1600) }, 2000), "another key at that time");
+        assert!(watermarks.advance(Expiry { token: Token(u64::MAX), ..at(1100) }, 2000), "another slot");
+        assert!(!watermarks.is_new(at(1700), 1700 + EVENT_AGE_MAX_MS), "it is too old");
+        assert!(watermarks.advance(at(3_600_000), 2000) && watermarks.advance(at(1800), 2000), "a wrong clock");
+    }
+}

@@ -1,0 +1,299 @@
+//! The loop that removes tombstones, expired keys and flushed keys from all replicas.
+//!
+//! Removal needs every member of the ring, and a partition that is not moving. Until then this loop only counts the expired keys, so
+//! that `DBSIZE` can leave them out.
+
+use super::collect::{Collector, is_moving};
+use super::expiry::{EVENT_AGE_MAX_MS, Expiry, Gone};
+use super::for_peers::{OBJECTS_MAX, is_dead};
+use super::lead::{CollectError, object_bytes};
+use super::pages::Pages;
+use super::scan::{Budget, Scanned, SlotReader, SlotSet, units};
+use crate::ring_state::Installed;
+use crate::storage::EngineError;
+use annulus_proto::v1::DeadObject;
+use annulus_redis::database::is_of_another;
+use bytes::Bytes;
+use dynamo::hlc::Hlc;
+use dynamo::token::slot;
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::mem::take;
+use tokio::sync::Notify;
+
+/// Maximum number of objects that are removed concurrently, and bytes of their keys. A collection spends most of its time in grace
+/// periods, which concurrent collections share.
+const WAVE_OBJECTS_MAX: usize = 16 * OBJECTS_MAX;
+const WAVE_BYTES_MAX: usize = 2 << 20;
+/// Maximum memory for objects that wait for removal, and the memory for each besides its key.
+const QUEUE_BYTES_MAX: usize = 8 << 20;
+const QUEUED_OVERHEAD_BYTES: usize = 160;
+
+/// The work that waits for the [`Remover`].
+#[derive(Default)]
+pub(super) struct Removals {
+    /// Objects that need no scan, by key; and the memory that they take.
+    queue: Mutex<(BTreeMap<Bytes, DeadObject>, usize)>,
+    /// Slots with expired or flushed keys that are not queued. Tombstones need no mark: the replica counts them.
+    pub marked: SlotSet,
+    blocked: Mutex<BTreeMap<u16, Blocked>>,
+    next_round: Notify,
+}
+
+/// A slot with garbage that cannot be removed for now, as of its last scan.
+struct Blocked {
+    /// The sum of the slot's hashes. It is scanned again when that has changed.
+    sum: u64,
+    flushes: u64,
+    /// Expired keys of database 0.
+    expired: u64,
+}
+
+impl Removals {
+    /// Queues an object, or marks its slot if the queue is full.
+    pub fn push(&self, object: DeadObject) {
+        let (objects, bytes) = &mut *self.queue.lock();
+        if *bytes >= QUEUE_BYTES_MAX {
+            return self.retry_later(&object);
+        }
+        *bytes += object_bytes(&object) + QUEUED_OVERHEAD_BYTES;
+        objects.insert(object.key.clone(), object);
+    }
+
+    /// Starts a round of removal, as soon as the previous one has ended.
+    pub fn start_round(&self) {
+        self.next_round.notify_one();
+    }
+
+    /// The expired keys in the selected blocked slots. Counts from before the latest flush are left out.
+    pub fn expired_keys(&self, flushes: u64, is_selected: impl Fn(u16) -> bool) -> u64 {
+        let blocked = self.blocked.lock();
+        let selected = blocked.iter().filter(|(slot, blocked)| blocked.flushes == flushes && is_selected(**slot));
+        selected.map(|(_, blocked)| blocked.expired).sum()
+    }
+
+    fn retry_later(&self, object: &DeadObject) {
+        // The slot of an object with needless notes becomes due by itself.
+        if object.notes.is_none() {
+            self.marked.insert(slot(&object.key));
+        }
+    }
+}
+
+pub(super) struct Remover<'a> {
+    collector: &'a Collector,
+    budget: Budget,
+    /// The objects that this round has taken from the queue.
+    queued: BTreeMap<Bytes, DeadObject>,
+    wave: Wave,
+    started_ms: u64,
+    /// For each slot, the time until which deletions have had their events.
+    deletions_announced_ms: BTreeMap<u16, u64>,
+}
+
+/// Objects that are removed together.
+#[derive(Default)]
+struct Wave {
+    objects: Vec<DeadObject>,
+    /// The cost of scanning each.
+    units: Vec<i64>,
+    bytes: usize,
+}
+
+/// Why a round ended early.
+#[derive(Debug, thiserror::Error)]
+enum RoundError {
+    #[error(transparent)]
+    Engine(#[from] EngineError),
+    #[error(transparent)]
+    Collect(#[from] CollectError),
+}
+
+impl<'a> Remover<'a> {
+    pub fn new(collector: &'a Collector) -> Self {
+        let (budget, wave, started_ms) = (Budget::default(), Wave::default(), collector.replica.now_ms());
+        Self {
+            collector,
+            budget,
+            queued: BTreeMap::new(),
+            wave,
+            started_ms,
+            deletions_announced_ms: BTreeMap::new(),
+        }
+    }
+
+    pub async fn run(mut self) {
+        let Collector { ring, removals, view, .. } = self.collector;
+        loop {
+            removals.next_round.notified().await;
+            let Some(installed) = ring.load() else { continue };
+            (self.queued, _) = take(&mut *removals.queue.lock());
+            let outcome = self.round(&installed).await;
+            let (queued, wave) = (take(&mut self.queued), take(&mut self.wave));
+            let Err(error) = outcome else { continue };
+            match error {
+                RoundError::Engine(_) => tracing::warn!(%error, "tombstone scan failed"),
+                RoundError::Collect(_) => tracing::debug!(%error, "tombstone collection failed"),
+            }
+            queued.values().chain(&wave.objects).for_each(|object| removals.retry_later(object));
+            let mut view = view.lock();
+            view.failed += 1;
+            view.blocked_by = Some(error.to_string());
+        }
+    }
+
+    async fn round(&mut self, installed: &Installed) -> Result<(), RoundError> {
+        let Collector { replica, removals, leader, .. } = self.collector;
+        let reach = leader.check_reach(installed);
+        let is_reached = reach.is_ok();
+        let is_removable = |slot: u16| is_reached && !is_moving(installed, slot);
+        for object in self.queued.values().filter(|object| !is_removable(slot(&object.key))) {
+            removals.retry_later(object);
+        }
+        self.queued.retain(|key, _| is_removable(slot(key)));
+        let mut slots = self.slots_to_scan(installed, is_removable);
+        for object in self.queued.values().cloned().collect::<Vec<_>>() {
+            self.add(installed, object, 0).await?;
+        }
+        self.budget.start_round(&mut slots);
+        let sums: Vec<u64> = slots.iter().map(|&slot| replica.slot_sum(slot)).collect();
+        // The scans have to see the writes that these sums include.
+        if !slots.is_empty() && replica.committer().barrier().await.is_err() {
+            slots.clear();
+        }
+        for (slot, sum) in slots.into_iter().zip(sums) {
+            if self.budget.is_spent() {
+                // This may extend the budget.
+                self.remove_wave(installed).await?;
+            }
+            if self.budget.is_spent() {
+                break;
+            }
+            removals.marked.remove(slot);
+            let scanned = self.scan(installed, slot, (!is_removable(slot)).then_some(sum)).await;
+            scanned.inspect_err(|_| removals.marked.insert(slot))?;
+        }
+        self.remove_wave(installed).await?;
+        let has_garbage = !removals.blocked.lock().is_empty();
+        if has_garbage { Ok(reach?) } else { Ok(()) }
+    }
+
+    /// This node's slots with garbage, except for blocked ones that have not changed since their last scan.
+    fn slots_to_scan(&self, installed: &Installed, is_removable: impl Fn(u16) -> bool) -> Vec<u16> {
+        let Collector { replica, removals, .. } = self.collector;
+        let mut slots = self.collector.owned_slots(installed);
+        let mut blocked = removals.blocked.lock();
+        blocked.retain(|&slot, _| {
+            let is_blocked = slots.binary_search(&slot).is_ok() && !is_removable(slot);
+            if !is_blocked {
+                removals.marked.insert(slot);
+            }
+            is_blocked
+        });
+        let marked = removals.marked.snapshot();
+        slots.retain(|&slot| match blocked.get(&slot) {
+            _ if marked.contains(&slot) => true,
+            Some(blocked) => blocked.sum != replica.slot_sum(slot),
+            None => replica.counters().has_dead(slot.into()) && !is_moving(installed, slot),
+        });
+        slots
+    }
+
+    /// Adds the garbage of a slot to the wave. `blocked_sum`: the slot is blocked and has this sum, so its garbage is only counted.
+    async fn scan(
+        &mut self,
+        installed: &Installed,
+        slot: u16,
+        blocked_sum: Option<u64>,
+    ) -> Result<(), RoundError> {
+        let Collector { replica, removals, announced, .. } = self.collector;
+        let (now_ms, flushes) = (replica.now_ms(), replica.flushes());
+        let deleted_after_ms = self.deletions_to_announce(slot, now_ms);
+        let (mut reader, mut pages, mut expired) =
+            (SlotReader::new(replica, slot, &mut self.budget), Pages::default(), 0);
+        while let Some(page) = reader.next_page(&mut self.budget).await? {
+            for item in page.iter().filter(|item| installed.view.token(&item.key) == item.token) {
+                let is_flushed = replica.hides(&item.key, &item.object);
+                match item.object.dead_from_ms().filter(|&at_ms| at_ms <= now_ms) {
+                    _ if is_flushed => {}
+                    None => {
+                        pages.add(replica, &installed.view, item)?;
+                        continue;
+                    }
+                    Some(0) => self.announce_deletion(item, deleted_after_ms, now_ms),
+                    Some(at_ms) => {
+                        expired += u64::from(!is_of_another(&item.key) && item.object.visible(0).is_some());
+                        // It is queued once it has had its event.
+                        if announced.is_new(Expiry { at_ms, token: item.token }, now_ms) {
+                            continue;
+                        }
+                    }
+                }
+                match blocked_sum {
+                    Some(_) => {}
+                    // A duplicate would be refused, and cause another scan.
+                    None if self.queued.get(&item.key).is_some_and(|queued| *queued == item.for_removal()) => {}
+                    None if is_flushed || is_dead(&item.object, now_ms) => {
+                        self.add(installed, item.for_removal(), units(item.bytes())).await?;
+                    }
+                    None => removals.marked.insert(slot),
+                }
+            }
+        }
+        if let Some(sum) = blocked_sum {
+            removals.blocked.lock().insert(slot, Blocked { sum, flushes, expired });
+        }
+        pages.queue_sweeps(self.collector, installed, slot, &mut self.budget);
+        Ok(())
+    }
+
+    /// The time after which deletions in a slot need an event. `None`: commands publish their own, as no node of an earlier release
+    /// serves.
+    fn deletions_to_announce(&mut self, slot: u16, now_ms: u64) -> Option<u64> {
+        let announced_ms = self.deletions_announced_ms.insert(slot, now_ms).unwrap_or(self.started_ms);
+        let is_needed =
+            !self.collector.leader.peers.all().iter().all(|peer| !peer.is_up() || peer.hello().tells_events);
+        is_needed.then(|| announced_ms.max(now_ms.saturating_sub(EVENT_AGE_MAX_MS)))
+    }
+
+    fn announce_deletion(&self, item: &Scanned, after_ms: Option<u64>, now_ms: u64) {
+        let deleted_ms = item.object.max_timestamp().map_or(0, Hlc::millis);
+        if after_ms.is_some_and(|after_ms| deleted_ms > after_ms) && is_dead(&item.object, now_ms) {
+            self.collector.gone.push(Gone { key: item.owned_key(), expired_at_ms: None });
+        }
+    }
+
+    /// Adds an object to the wave, and removes the wave if that is full.
+    async fn add(&mut self, installed: &Installed, object: DeadObject, units: i64) -> Result<(), CollectError> {
+        self.wave.bytes += object_bytes(&object);
+        self.wave.objects.push(object);
+        self.wave.units.push(units);
+        if self.wave.objects.len() >= WAVE_OBJECTS_MAX || self.wave.bytes >= WAVE_BYTES_MAX {
+            self.remove_wave(installed).await?;
+        }
+        Ok(())
+    }
+
+    /// Removes the objects of the wave from all replicas. After an error they are still in the wave.
+    async fn remove_wave(&mut self, installed: &Installed) -> Result<(), CollectError> {
+        let Collector { leader, removals, view, .. } = self.collector;
+        if self.wave.objects.is_empty() {
+            return Ok(());
+        }
+        let removed = leader.remove(installed, &self.wave.objects).await?;
+        let Wave { objects, units, .. } = take(&mut self.wave);
+        let mut collected = 0;
+        for ((object, units), is_removed) in objects.iter().zip(units).zip(removed) {
+            if is_removed {
+                collected += u64::from(object.notes.is_none());
+                self.budget.reward(units);
+            } else {
+                removals.retry_later(object);
+            }
+        }
+        let mut view = view.lock();
+        view.collected += collected;
+        view.blocked_by = None;
+        Ok(())
+    }
+}

@@ -1,0 +1,170 @@
+//! Scanning hash slots for garbage, at a cost that is proportional to the garbage found.
+
+use crate::replica::{Replica, split_storage_key};
+use crate::storage::{EngineError, ScanRange, Space};
+use annulus_proto::v1::DeadObject;
+use bytes::Bytes;
+use dynamo::object::Object;
+use dynamo::reconcile::item_hash;
+use dynamo::token::{Token, slot_tokens};
+use parking_lot::Mutex;
+use std::collections::BTreeSet;
+
+const PAGE_ITEMS: usize = 1024;
+const PAGE_BYTES: usize = 2 << 20;
+/// Scanning an object costs one unit, and one more for each so many bytes.
+const UNIT_BYTES: usize = 2048;
+/// Units that a round may scan without finding any work.
+const ROUND_UNITS: i64 = 32_768;
+/// A large slot overdraws the budget. At most this many rounds are skipped to make up for it.
+const SKIPPED_ROUNDS_MAX: i64 = 4;
+/// Each unit of garbage pays for scanning this many. So garbage cannot grow much beyond this fraction of the data, at any write rate.
+const UNITS_PER_GARBAGE: i64 = 16;
+/// Units of work after which other tasks get a turn: about a millisecond.
+const YIELD_UNITS: i64 = 1024;
+/// Units of work for a lookup, or for the start of a scan.
+const SEEK_UNITS: i64 = 8;
+
+/// Limits the scanning of one loop, and remembers where that stopped.
+#[derive(Default)]
+pub(super) struct Budget {
+    units: i64,
+    units_since_yield: i64,
+    next_slot: u16,
+}
+
+impl Budget {
+    /// Starts a round. Reorders ascending `slots` so that they continue where the last round stopped.
+    pub fn start_round(&mut self, slots: &mut [u16]) {
+        self.units = self.units.clamp(-SKIPPED_ROUNDS_MAX * ROUND_UNITS, 0) + ROUND_UNITS;
+        slots.rotate_left(slots.partition_point(|&slot| slot < self.next_slot));
+    }
+
+    pub fn is_spent(&self) -> bool {
+        self.units <= 0
+    }
+
+    /// Extends the round for garbage of this many units.
+    pub fn reward(&mut self, units: i64) {
+        self.units += units * UNITS_PER_GARBAGE;
+    }
+
+    /// Takes back the charge for scanning this many units.
+    pub fn refund(&mut self, units: i64) {
+        self.units += units;
+    }
+
+    /// Yields to other tasks now and then. To be called after each lookup.
+    pub async fn after_lookup(&mut self) {
+        self.units_since_yield += SEEK_UNITS;
+        if self.units_since_yield >= YIELD_UNITS {
+            self.units_since_yield = 0;
+            tokio::task::yield_now().await;
+        }
+    }
+}
+
+/// The cost of scanning an object of this size.
+pub(super) fn units(bytes: usize) -> i64 {
+    1 + (bytes / UNIT_BYTES) as i64
+}
+
+/// An object as it is stored.
+pub(super) struct Scanned {
+    pub token: Token,
+    pub key: Bytes,
+    pub object: Object,
+    storage_key: Bytes,
+    encoded: Bytes,
+}
+
+impl Scanned {
+    /// `None`: it cannot be decoded.
+    pub fn decode(storage_key: Bytes, encoded: Bytes) -> Option<Self> {
+        let (token, key) = split_storage_key(&storage_key)?;
+        Some(Self { token, key, object: Object::decode(encoded.clone()).ok()?, storage_key, encoded })
+    }
+
+    pub fn bytes(&self) -> usize {
+        self.encoded.len()
+    }
+
+    /// A copy of the key that does not keep the engine's buffer in memory.
+    pub fn owned_key(&self) -> Bytes {
+        Bytes::copy_from_slice(&self.key)
+    }
+
+    /// Names exactly this version of the object for removal.
+    pub fn for_removal(&self) -> DeadObject {
+        DeadObject { key: self.owned_key(), hash: item_hash(&self.storage_key, &self.encoded), notes: None }
+    }
+}
+
+/// Reads the objects of a slot page by page.
+pub(super) struct SlotReader<'a> {
+    replica: &'a Replica,
+    /// `None` after the last page.
+    range: Option<ScanRange>,
+}
+
+impl<'a> SlotReader<'a> {
+    pub fn new(replica: &'a Replica, slot: u16, budget: &mut Budget) -> Self {
+        budget.next_slot = slot + 1;
+        let (first, last) = slot_tokens(slot);
+        Self { replica, range: Some(ScanRange::tokens(first, last)) }
+    }
+
+    /// The next objects, which are charged to the budget. `None`: the slot has no more.
+    pub async fn next_page(&mut self, budget: &mut Budget) -> Result<Option<Vec<Scanned>>, EngineError> {
+        let Some(range) = self.range.take() else { return Ok(None) };
+        budget.after_lookup().await;
+        let page = self.replica.engine().scan(Space::Data, &range, PAGE_ITEMS, PAGE_BYTES)?;
+        let last = page.items.last().filter(|_| page.more);
+        self.range = last.map(|(key, _)| ScanRange { after: Some(key.clone()), ..range });
+        let cost: i64 = page.items.iter().map(|(_, encoded)| units(encoded.len())).sum();
+        budget.units -= cost;
+        budget.units_since_yield += cost;
+        Ok(Some(page.items.into_iter().filter_map(|(key, encoded)| Scanned::decode(key, encoded)).collect()))
+    }
+}
+
+/// Hash slots that are marked for a later scan.
+#[derive(Default)]
+pub(super) struct SlotSet(Mutex<BTreeSet<u16>>);
+
+impl SlotSet {
+    pub fn insert(&self, slot: u16) {
+        self.0.lock().insert(slot);
+    }
+
+    pub fn remove(&self, slot: u16) {
+        self.0.lock().remove(&slot);
+    }
+
+    pub fn snapshot(&self) -> BTreeSet<u16> {
+        self.0.lock().clone()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn garbage_extends_a_round_and_a_large_slot_skips_only_a_few() {
+        let mut budget = Budget { next_slot: 5, ..Budget::default() };
+        let mut slots = [1, 4, 5, 9];
+        budget.start_round(&mut slots);
+        assert_eq!(slots, [5, 9, 1, 4]);
+        budget.units -= 100 * ROUND_UNITS;
+        assert!(budget.is_spent());
+        budget.reward(10 * ROUND_UNITS);
+        assert!(!budget.is_spent());
+        budget.units -= 1000 * ROUND_UNITS;
+        let skipped = (0..).take_while(|_| {
+            budget.start_round(&mut []);
+            budget.is_spent()
+        });
+        assert_eq!(skipped.count() as i64, SKIPPED_ROUNDS_MAX);
+    }
+}
