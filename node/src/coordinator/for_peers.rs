@@ -139,6 +139,7 @@ impl Coordinator {
             Some(Operation::Coordinate(message)) => Box::pin(self.coordinate_for(installed, &key, message)).await,
             Some(Operation::Transact(message)) => Box::pin(self.transact_for(installed, message)).await,
             Some(Operation::Publish(message)) => Ok(self.deliver_for(&message)),
+            Some(Operation::Expired(expired)) => Ok(self.deliver_expired(&expired)),
             Some(Operation::Subscribers(asked)) => Ok(self.subscribers_for(&asked)),
             Some(Operation::Wait(wait)) => self.waits_for(&wait).ok_or_else(|| invalid("no such node can wait")),
             Some(Operation::Called(number)) => {

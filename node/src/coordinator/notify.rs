@@ -3,13 +3,14 @@
 
 use super::{Coordinator, KeyValue};
 use crate::tombstones::Gone;
-use annulus_proto::v1::{Listeners, Publish, Stored, reply, request::Operation};
+use annulus_proto::v1::{Expired, Listeners, Publish, Stored, expired, reply, request::Operation};
 use annulus_proto::{FieldError, uuid_bytes, uuid_from};
 use annulus_redis::broker::events::{Classes, KeyEvent, Wanted};
 use annulus_redis::broker::{Message, Names, Subscription};
 use annulus_redis::database::Database;
 use annulus_redis::stored_classes;
 use bytes::Bytes;
+use futures::future::join_all;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -17,26 +18,36 @@ use std::time::Duration;
 const CHANNELS: &[u8] = b"__key";
 /// How often other nodes are told what the clients of this one want to hear, while there are any.
 const TURN: Duration = Duration::from_secs(2);
+/// Maximum number of expired keys in one request.
+const EXPIRED_MAX: usize = 1024;
 
-/// Publishes what the collector finds gone, if anyone may be listening.
+/// Publishes events for the keys that the collector finds expired or deleted, if any client may be listening.
 pub async fn notify_of_gone_keys(coordinator: Coordinator) {
     loop {
         let mut gone = coordinator.parts.collector.next_gone().await;
-        // The command that deletes a key tells so, unless nodes of earlier versions serve.
-        let commands_tell = coordinator.all_tell_events();
-        gone.retain(|gone| {
-            Database::of(&gone.key).is_of_clients() && (gone.expired_at_ms.is_some() || !commands_tell)
-        });
+        gone.retain(|gone| Database::of(&gone.key).is_of_clients());
         if gone.is_empty() || !anyone_listens(&coordinator).await {
             continue;
         }
+        let mut expired = Vec::new();
         for Gone { key, expired_at_ms } in gone {
-            let event = KeyEvent::new(key, if expired_at_ms.is_some() { "expired" } else { "del" });
-            for message in event.messages(Classes::default()) {
-                coordinator.publish(message).await;
+            match expired_at_ms {
+                Some(at_ms) => expired.push(expired::Key { key, at_ms }),
+                None => {
+                    for message in KeyEvent::new(key, "del").messages(Classes::default()) {
+                        coordinator.publish(message).await;
+                    }
+                }
             }
         }
+        for keys in expired.chunks(EXPIRED_MAX) {
+            coordinator.publish_expired(&Expired { keys: keys.to_vec() }).await;
+        }
     }
+}
+
+fn expired_messages(expired: &expired::Key) -> Vec<Message> {
+    KeyEvent::new(expired.key.clone(), "expired").messages(Classes::default())
 }
 
 async fn anyone_listens(coordinator: &Coordinator) -> bool {
@@ -64,6 +75,37 @@ pub async fn announce_listeners(coordinator: Coordinator) {
 }
 
 impl Coordinator {
+    /// Sends expired keys to all reachable nodes. Those of earlier releases get plain messages, and cannot drop duplicates.
+    async fn publish_expired(&self, expired: &Expired) {
+        self.deliver_expired(expired);
+        let (peers, mut requests) = (self.parts.peers.all(), Vec::new());
+        for peer in peers.iter().filter(|peer| peer.is_up()) {
+            if peer.hello().accepts_expired {
+                requests.push(peer.request(Bytes::new(), 0, Operation::Expired(expired.clone())));
+                continue;
+            }
+            for Message { channel, payload, sharded } in expired.keys.iter().flat_map(expired_messages) {
+                requests.push(peer.request(
+                    Bytes::new(),
+                    0,
+                    Operation::Publish(Publish { channel, payload, sharded }),
+                ));
+            }
+        }
+        let _ = tokio::time::timeout(self.parts.limits.replica_timeout, join_all(requests)).await;
+    }
+
+    /// Delivers `expired` events to this node's subscribers. Around a failover, two nodes may announce the same expiry.
+    pub(super) fn deliver_expired(&self, expired: &Expired) -> reply::Result {
+        let parts = &self.parts;
+        let is_new = |expired: &&expired::Key| {
+            let token = parts.ring.look(|installed| installed.view.token(&expired.key));
+            token.is_some_and(|token| parts.collector.should_deliver(token, expired.at_ms))
+        };
+        let messages = expired.keys.iter().filter(is_new).flat_map(expired_messages);
+        reply::Result::Delivered(messages.map(|message| parts.broker.deliver(&message)).sum())
+    }
+
     /// Whether all nodes that can be reached tell what commands do.
     fn all_tell_events(&self) -> bool {
         self.parts.peers.all().iter().all(|peer| !peer.is_up() || peer.hello().tells_events)

@@ -266,6 +266,7 @@ fn request_bytes(request: &Request) -> usize {
         Some(Operation::Hint(hint)) => hint.object.len() + 16,
         Some(Operation::Coordinate(write)) => bytes(&write.value) + bytes(&write.change) + 64,
         Some(Operation::Publish(message)) => message.channel.len() + message.payload.len(),
+        Some(Operation::Expired(expired)) => expired.keys.iter().map(|expired| expired.key.len() + 16).sum(),
         Some(Operation::Transact(transact)) => {
             let keys: usize = transact.keys.iter().map(|key| key.len() + 16).sum();
             keys + transact.program.len() + bytes(&transact.change)

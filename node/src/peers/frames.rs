@@ -65,6 +65,7 @@ pub(super) fn greeting(ring: &RingState, meant: Uuid) -> Frame {
         tells_events: true,
         gives_turns: true,
         grants_read_leases: true,
+        accepts_expired: true,
     };
     Frame { epoch: ring.epoch(), hello: Some(hello), ..Frame::default() }
 }
