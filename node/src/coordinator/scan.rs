@@ -3,7 +3,7 @@
 use super::get::undecodable;
 use super::{Coordinator, RequestError, ScanPage};
 use crate::peers::PeerError;
-use crate::replica::{ReplicaError, split_storage_key, storage_key};
+use crate::replica::{ReplicaError, slot_token, split_storage_key, storage_key};
 use crate::ring_state::Installed;
 use crate::storage::{Page, ScanRange, Space};
 use crate::sync;
@@ -181,10 +181,10 @@ impl Coordinator {
         let Some(installed) = self.parts.ring.load() else { return Ok(0) };
         let partitions = counted_by_this_node(&installed, away);
         let count = installed.view.count();
-        self.parts
-            .replica
-            .count_shown(partitions.iter().flat_map(|&partition| token::slots(partition, count)))
-            .await
+        let slots = partitions.iter().flat_map(|&partition| token::slots(partition, count));
+        let shown = self.parts.replica.count_shown(slots).await?;
+        let is_counted = |slot| partitions.contains(&token::partition(slot_token(slot), count));
+        Ok(shown.saturating_sub(self.parts.collector.expired_keys(is_counted)))
     }
 }
 
