@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests may panic")]
 
 mod ahead;
+mod backlog;
 mod bulk;
 mod cluster;
 mod collect;
@@ -23,3 +24,4 @@ mod stall;
 mod streams;
 mod transfers;
 mod turns;
+mod virtual_time;

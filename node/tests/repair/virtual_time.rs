@@ -1,0 +1,199 @@
+//! A ring of three nodes on tokio's paused clock, connected by pipes in memory. Timers and commits take virtual time, so a test can
+//! assert how long background work takes, whatever the load of the machine.
+
+use super::cluster::{CLUSTER, incarnation};
+use annulus_node::config::Limits;
+use annulus_node::net::{BoxedIo, Connector, Incoming};
+use annulus_node::node::{self, Identity, Listeners, Resources};
+use annulus_node::replica::storage_key;
+use annulus_node::storage::{ActorIds, Change, Committer, Engine, MemoryEngine, Space};
+use annulus_proto::v1::SignedRing;
+use bytes::Bytes;
+use dynamo::moves::{self, DesiredRing, Wanted};
+use dynamo::object::Object;
+use dynamo::ring::{RingView, to_json};
+use dynamo::token::HashKey;
+use futures::StreamExt;
+use redis::aio::{MultiplexedConnection, PubSub};
+use redis::{AsyncConnectionConfig, RedisConnectionInfo};
+use std::io;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream, duplex, split};
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep};
+use tokio_stream::wrappers::UnboundedReceiverStream;
+use tokio_util::sync::CancellationToken;
+
+const NODES: usize = 3;
+/// The wall clock at the start of a test.
+pub const START_MS: u64 = 1_800_000_000_000;
+const COMMIT_TIME: Duration = Duration::from_millis(2);
+const PIPE_BYTES: usize = 64 << 10;
+
+/// Accepts connections for a node, while that runs.
+type Port = Arc<Mutex<Option<mpsc::UnboundedSender<DuplexStream>>>>;
+
+pub struct VirtualRing {
+    pub engines: [Arc<MemoryEngine>; NODES],
+    /// The node that neither sends nor receives anything on connections between nodes.
+    pub isolated: watch::Sender<Option<usize>>,
+    /// A node whose wall clock stands still, and the time that it shows.
+    pub stopped_clock: Arc<Mutex<Option<(usize, u64)>>>,
+    view: RingView,
+    began: Instant,
+    client_ports: [Port; NODES],
+    peer_ports: [Port; NODES],
+    running: Vec<(CancellationToken, JoinHandle<()>)>,
+}
+
+impl VirtualRing {
+    pub fn new() -> Self {
+        let member = |node: usize| Wanted {
+            incarnation: incarnation(node),
+            name: format!("node-{node}"),
+            peer_address: format!("peer:{node}"),
+            client_address: format!("client:{node}"),
+            ..Wanted::default()
+        };
+        let desired = DesiredRing { members: (0..NODES).map(member).collect(), ..DesiredRing::default() };
+        let ring = moves::create(CLUSTER.parse().unwrap(), HashKey([9; 16]), &desired).unwrap();
+        Self {
+            engines: Default::default(),
+            isolated: watch::Sender::new(None),
+            stopped_clock: Arc::default(),
+            view: RingView::new(ring).unwrap(),
+            began: Instant::now(),
+            client_ports: Default::default(),
+            peer_ports: Default::default(),
+            running: Vec::new(),
+        }
+    }
+
+    /// Stores `count` keys with this object on every node, before the nodes start.
+    pub fn plant(&self, count: usize, object: &Object) {
+        let value = object.encode();
+        let put = |number| {
+            let key = Bytes::from(format!("planted:{number}"));
+            Change::Put { space: Space::Data, key: storage_key(self.view.token(&key), &key), value: value.clone() }
+        };
+        let changes: Vec<Change> = (0..count).map(put).collect();
+        self.engines.iter().for_each(|engine| engine.commit(&changes).unwrap());
+    }
+
+    /// Starts all nodes, and waits until they are connected.
+    pub async fn start(&mut self) {
+        // Anti-entropy would add to the scans that tests count.
+        let limits =
+            Limits { disk_reserve_bytes: 0, repair_pause: Duration::from_secs(3600), ..Limits::default() };
+        for node in 0..NODES {
+            let ring = self.view.ring();
+            let identity =
+                Identity { cluster: ring.cluster, incarnation: incarnation(node), name: format!("node-{node}") };
+            let listeners = Listeners {
+                resp: listen(&self.client_ports[node]),
+                grpc: Box::pin(futures::stream::pending()),
+                peer: listen(&self.peer_ports[node]),
+                http: Box::pin(futures::stream::pending()),
+            };
+            let (connector, resources) = (self.connector(node), self.resources(node, &limits));
+            let (ring, stop) = (Some(SignedRing::unsigned(to_json(ring))), CancellationToken::new());
+            let run = node::run(identity, limits.clone(), listeners, connector, resources, ring, stop.clone());
+            self.running.push((stop, tokio::spawn(async move { run.await.unwrap() })));
+        }
+        sleep(Duration::from_secs(3)).await;
+    }
+
+    pub async fn stop(&mut self) {
+        for (stop, node) in self.running.drain(..) {
+            stop.cancel();
+            node.await.unwrap();
+        }
+    }
+
+    pub fn now_ms(&self) -> u64 {
+        wall_ms(self.began)
+    }
+
+    /// The number of objects on the fullest node.
+    pub fn stored(&self) -> usize {
+        self.engines.iter().map(|engine| engine.len(Space::Data)).max().unwrap()
+    }
+
+    pub async fn client(&self, node: usize) -> MultiplexedConnection {
+        let (info, pipe) = (RedisConnectionInfo::default(), connect(&self.client_ports[node]).unwrap());
+        let config = AsyncConnectionConfig::new().set_response_timeout(None);
+        let (client, driver) = MultiplexedConnection::new_with_config(&info, pipe, config).await.unwrap();
+        tokio::spawn(driver);
+        client
+    }
+
+    pub async fn subscriber(&self, node: usize) -> PubSub {
+        PubSub::new(&RedisConnectionInfo::default(), connect(&self.client_ports[node]).unwrap()).await.unwrap()
+    }
+
+    fn resources(&self, node: usize, limits: &Limits) -> Resources {
+        let (engine, overlays): (Arc<dyn Engine>, _) = (self.engines[node].clone(), node::overlays(limits));
+        let callback = overlays.clone();
+        let committer = Committer::inline(engine.clone(), limits, COMMIT_TIME, move |changes, stored| {
+            callback.committed(changes, stored.is_ok());
+        });
+        let (began, stopped_clock) = (self.began, self.stopped_clock.clone());
+        let wall = Arc::new(move || match *stopped_clock.lock().unwrap() {
+            Some((stopped, at_ms)) if stopped == node => at_ms,
+            _ => wall_ms(began),
+        });
+        let actor_ids = ActorIds::open(engine.clone(), rand::random()).unwrap();
+        Resources { engine, committer, overlays, actor_ids, wall, tls: None }
+    }
+
+    fn connector(&self, node: usize) -> Connector {
+        let (ports, isolated) = (self.peer_ports.clone(), self.isolated.subscribe());
+        Arc::new(move |address: String| {
+            let other: usize = address.rsplit_once(':').unwrap().1.parse().unwrap();
+            let connected = connect(&ports[other]).map(|far| {
+                let (own, near) = duplex(PIPE_BYTES);
+                let ((from_near, to_near), (from_far, to_far)) = (split(near), split(far));
+                tokio::spawn(relay(from_near, to_far, [node, other], isolated.clone()));
+                tokio::spawn(relay(from_far, to_near, [node, other], isolated.clone()));
+                BoxedIo::new(own)
+            });
+            Box::pin(std::future::ready(connected))
+        })
+    }
+}
+
+fn wall_ms(began: Instant) -> u64 {
+    START_MS + u64::try_from(began.elapsed().as_millis()).unwrap()
+}
+
+fn listen(port: &Port) -> Incoming {
+    let (sender, receiver) = mpsc::unbounded_channel();
+    *port.lock().unwrap() = Some(sender);
+    Box::pin(UnboundedReceiverStream::new(receiver).map(|pipe| Ok(BoxedIo::new(pipe))))
+}
+
+fn connect(port: &Port) -> io::Result<DuplexStream> {
+    let (own, other) = duplex(PIPE_BYTES);
+    let accepted = port.lock().unwrap().as_ref().and_then(|port| port.send(other).ok());
+    accepted.map(|()| own).ok_or_else(|| io::ErrorKind::ConnectionRefused.into())
+}
+
+/// Copies one direction of a connection, and holds its bytes back while either end is isolated.
+async fn relay(
+    mut from: impl AsyncRead + Unpin,
+    mut to: impl AsyncWrite + Unpin,
+    ends: [usize; 2],
+    mut isolated: watch::Receiver<Option<usize>>,
+) -> io::Result<()> {
+    let mut buffer = vec![0; PIPE_BYTES];
+    loop {
+        let bytes = from.read(&mut buffer).await?;
+        let is_open = isolated.wait_for(|node| node.is_none_or(|node| !ends.contains(&node))).await.is_ok();
+        if bytes == 0 || !is_open {
+            return to.shutdown().await;
+        }
+        to.write_all(&buffer[..bytes]).await?;
+    }
+}
