@@ -1,7 +1,7 @@
 //! Divides the free space of the disk among writes, deletions and compaction, and proposes the next full compaction.
 //!
-//! Writes stop first. They leave space to compact the largest shard, and a quarter of that for deletions. Deletions leave only the space
-//! for compactions that are possible now, so they are refused only while a compaction is about to free space.
+//! Writes stop first. They leave free the size of the largest shard, for its compaction, and another quarter of that size for deletions.
+//! Deletions leave only the space for leveled compactions and for a full compaction that is possible now.
 
 use crate::compaction::Compactions;
 use crate::engine::{DiskSpace, DiskUsage, EngineError, Live};
@@ -18,6 +18,7 @@ use std::time::Instant;
 
 /// Writes leave one part in this many of the compaction reserve for deletions, in addition to the node's own reserve.
 const DELETIONS_DIVISOR: u64 = 4;
+const RATE_WINDOW_SECONDS: f64 = 20.0;
 
 /// The disk accounting of a store.
 #[derive(Default)]
@@ -32,6 +33,8 @@ pub(super) struct Accounting {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Measurement {
     pub(super) usage: DiskUsage,
+    /// Free bytes once all memtables are flushed.
+    pub(super) available_bytes: u64,
     /// Bytes that clients may write before the node refuses them.
     pub(super) writable_bytes: u64,
     free_for_writes: u64,
@@ -46,6 +49,24 @@ struct History {
     wasteful_since: Option<Instant>,
     /// The garbage estimate, and the tree's version and live data that it is based on.
     estimate: Option<((u64, Option<Live>), u64)>,
+    write_rate: Rate,
+}
+
+/// An exponential moving average of how fast a counter grows.
+#[derive(Default)]
+struct Rate {
+    last: Option<(Instant, u64)>,
+    per_second: f64,
+}
+
+impl Rate {
+    fn update(&mut self, total: u64) -> f64 {
+        if let Some((at, before)) = self.last.replace((Instant::now(), total)) {
+            let decay = (-at.elapsed().as_secs_f64() / RATE_WINDOW_SECONDS).exp();
+            self.per_second = self.per_second * decay + (total - before) as f64 / RATE_WINDOW_SECONDS;
+        }
+        self.per_second
+    }
 }
 
 impl Accounting {
@@ -77,29 +98,29 @@ impl Accounting {
     /// Measures the store and its disk, and proposes the next full compaction.
     pub(super) fn measure(&self, store: &Store, compactions: &Compactions) -> Result<(), fjall::Error> {
         let committed_bytes = store.committed_bytes.load(Relaxed);
-        let candidates = self.candidates(store)?;
-        let changing =
-            store.managed_trees().filter(|tree| compactions.is_compacting(tree) || tree.has_old_versions());
-        // These files occupy space that is reserved for compaction, and must not be subtracted twice.
-        let transient_bytes: u64 = changing.map(Tree::transient_bytes).sum();
+        let candidates = self.candidates(store);
+        let (claimed_bytes, used_bytes) = compactions.measure(store);
         let disk = disk_space(&store.directory)?;
         let available_bytes = disk.bytes_free.saturating_sub(store.memtable_bytes());
-        let free_besides =
-            |reserved: u64| available_bytes.saturating_sub(reserved.saturating_sub(transient_bytes));
+        // The output of running compactions is in the reserved space, and must not be subtracted twice.
+        let free_besides = |reserved: u64| available_bytes.saturating_sub(reserved.saturating_sub(used_bytes));
 
         let leveled_bytes = store.trees().map(Tree::leveled_compaction_bytes).max().unwrap_or(0) + KEPT_FREE_BYTES;
         let shards = store.trees().filter(|tree| tree.is_shard());
         let shard_bytes = shards.map(|tree| tree.keyspace.disk_space()).max().unwrap_or(0);
         let reserved_bytes = leveled_bytes.max(shard_bytes + KEPT_FREE_BYTES);
-        let (claimed_bytes, deletion_bytes) = (compactions.claimed_bytes(), shard_bytes / DELETIONS_DIVISOR);
+        let deletion_bytes = shard_bytes / DELETIONS_DIVISOR;
         let free_for_writes = free_besides(reserved_bytes.max(claimed_bytes)).saturating_sub(deletion_bytes);
         let writable_bytes = free_for_writes.saturating_sub(self.node_reserve_bytes.load(Relaxed));
         let next = reclaim::choose(&candidates, FreeSpace { available_bytes, reserved_bytes, writable_bytes });
         let free_for_deletions =
             free_besides(leveled_bytes.max(claimed_bytes).max(next.map_or(0, |next| next.needed_bytes)));
 
+        let replaced_bytes: u64 =
+            store.managed_trees().filter(|tree| tree.has_old_versions()).map(|tree| tree.transient_bytes(0)).sum();
+        let current_bytes: u64 = store.trees().map(|tree| tree.keyspace.disk_space()).sum();
         let usage = DiskUsage {
-            table_bytes: store.trees().map(|tree| tree.keyspace.disk_space()).sum::<u64>() + transient_bytes,
+            table_bytes: current_bytes + replaced_bytes.max(used_bytes),
             journal_bytes: journal_bytes(store),
             garbage_bytes: candidates.iter().map(|tree| tree.garbage_bytes).sum(),
             reserved_bytes: reserved_bytes + deletion_bytes,
@@ -107,8 +128,14 @@ impl Accounting {
             full_compactions: compactions.full_compactions.load(Relaxed),
         };
         let free_for_deletions = free_for_deletions.max(free_for_writes);
-        *self.latest.lock() =
-            Measurement { usage, writable_bytes, free_for_writes, free_for_deletions, committed_bytes };
+        *self.latest.lock() = Measurement {
+            usage,
+            available_bytes,
+            writable_bytes,
+            free_for_writes,
+            free_for_deletions,
+            committed_bytes,
+        };
         compactions.propose(next);
         if next.is_some() {
             store.lifecycle.wake_compactors();
@@ -116,14 +143,14 @@ impl Accounting {
         Ok(())
     }
 
-    fn candidates(&self, store: &Store) -> Result<Vec<Candidate>, fjall::Error> {
+    fn candidates(&self, store: &Store) -> Vec<Candidate> {
         let mut history = self.history.lock();
         let candidate = |tree: &Tree| {
-            let History { wasteful_since, estimate } = history.entry(tree.id()).or_default();
+            let History { wasteful_since, estimate, write_rate } = history.entry(tree.id()).or_default();
             let basis = (tree.version(), *tree.live.lock());
             let garbage_bytes = match *estimate {
                 Some((known, bytes)) if known == basis => bytes,
-                _ => estimate.insert((basis, tree.garbage_bytes()?)).1,
+                _ => estimate.insert((basis, tree.garbage_bytes())).1,
             };
             let candidate = Candidate {
                 id: tree.id(),
@@ -131,10 +158,11 @@ impl Accounting {
                 garbage_bytes,
                 needed_bytes: tree.full_compaction_bytes() + KEPT_FREE_BYTES,
                 wasteful_for: wasteful_since.map(|since| since.elapsed()).unwrap_or_default(),
+                write_bytes_per_second: write_rate.update(tree.written_bytes.load(Relaxed)),
                 needs_rewrite: tree.needs_rewrite.load(Relaxed),
             };
             *wasteful_since = candidate.is_wasteful().then(|| wasteful_since.unwrap_or_else(Instant::now));
-            Ok(candidate)
+            candidate
         };
         store.managed_trees().map(candidate).collect()
     }

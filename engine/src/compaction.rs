@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// At most one of them runs a full compaction, so leveled compactions always continue.
+/// At most one of them runs a full compaction, so that the other one can serve the other trees.
 pub(super) const THREADS: usize = 2;
 /// Free space beyond its own need that a compaction requires while another one is running.
 const CONCURRENT_MARGIN_BYTES: u64 = 128 << 20;
@@ -37,14 +37,24 @@ pub(super) struct Compactions {
 
 #[derive(Default)]
 struct State {
-    /// Disk space claimed by each running compaction, by tree.
-    claims: HashMap<u64, u64>,
+    /// The running compactions, by tree.
+    claims: HashMap<u64, Claim>,
     /// The version of each tree at which leveled compaction last ran.
     examined: HashMap<u64, u64>,
     proposed: Option<Reclaim>,
     is_reclaiming: bool,
     /// No full compaction starts before the first of these times, and only an urgent one before the second.
     not_before: Option<(Instant, Instant)>,
+}
+
+/// The disk space of a running compaction.
+#[derive(Clone, Copy)]
+struct Claim {
+    bytes: u64,
+    /// Its output tables have this ID or a higher one.
+    first_table: u64,
+    /// The part of the claim that its output occupied at the last measurement.
+    used_bytes: u64,
 }
 
 enum Job<'a> {
@@ -59,13 +69,23 @@ impl Compactions {
         state.proposed = reclaim.filter(|_| !state.is_reclaiming);
     }
 
-    /// Disk space claimed by running compactions.
-    pub(super) fn claimed_bytes(&self) -> u64 {
-        self.state.lock().claims.values().sum()
+    /// Measures the running compactions. Returns the disk space that they have claimed, and the part that they have used.
+    pub(super) fn measure(&self, store: &Store) -> (u64, u64) {
+        let mut state = self.state.lock();
+        for tree in store.managed_trees() {
+            if let Some(claim) = state.claims.get_mut(&tree.id()) {
+                claim.used_bytes = tree.transient_bytes(claim.first_table).min(claim.bytes);
+            }
+        }
+        state
+            .claims
+            .values()
+            .fold((0, 0), |(claimed, used), claim| (claimed + claim.bytes, used + claim.used_bytes))
     }
 
-    pub(super) fn is_compacting(&self, tree: &Tree) -> bool {
-        self.state.lock().claims.contains_key(&tree.id())
+    /// Disk space that running compactions have yet to fill.
+    pub(super) fn pending_bytes(&self) -> u64 {
+        self.state.lock().pending_bytes()
     }
 
     /// The body of a compaction thread.
@@ -96,7 +116,7 @@ impl Compactions {
     fn next_job<'a>(&self, store: &'a Store) -> Result<Option<Job<'a>>, fjall::Error> {
         let available_bytes = free_bytes(&store.directory)?.saturating_sub(store.memtable_bytes());
         let mut state = self.state.lock();
-        let claimed_bytes: u64 = state.claims.values().map(|bytes| bytes + CONCURRENT_MARGIN_BYTES).sum();
+        let claimed_bytes = state.pending_bytes() + state.claims.len() as u64 * CONCURRENT_MARGIN_BYTES;
         let can_start = |tree: &Tree, bytes: u64| {
             !state.claims.contains_key(&tree.id()) && claimed_bytes + bytes <= available_bytes
         };
@@ -115,12 +135,12 @@ impl Compactions {
         let is_pressing = leveled.is_some_and(|(_, _, runs)| runs >= LEVEL_0_RUNS_PRESSING);
         if let Some((tree, bytes)) = full.filter(|_| !is_pressing) {
             (state.proposed, state.is_reclaiming) = (None, true);
-            state.claims.insert(tree.id(), bytes);
+            state.claim(tree, bytes);
             return Ok(Some(Job::Full(tree)));
         }
         Ok(leveled.map(|(tree, bytes, _)| {
             state.examined.insert(tree.id(), tree.version());
-            state.claims.insert(tree.id(), bytes);
+            state.claim(tree, bytes);
             Job::Leveled(tree)
         }))
     }
@@ -145,6 +165,15 @@ impl Compactions {
 }
 
 impl State {
+    fn claim(&mut self, tree: &Tree, bytes: u64) {
+        self.claims
+            .insert(tree.id(), Claim { bytes, first_table: tree.keyspace.tree.next_table_id(), used_bytes: 0 });
+    }
+
+    fn pending_bytes(&self) -> u64 {
+        self.claims.values().map(|claim| claim.bytes - claim.used_bytes).sum()
+    }
+
     /// How long the proposed full compaction has to wait.
     fn reclaim_delay(&self) -> Option<Duration> {
         let is_urgent = self.proposed?.is_urgent;
@@ -153,17 +182,14 @@ impl State {
     }
 }
 
-/// Flushes a tree's deletions and raises the watermark above them. Returns `false` if an older snapshot, such as a backup's, stays open:
+/// Raises the watermark above a tree's deletions, and flushes them. Returns `false` if an older snapshot, such as a backup's, stays open:
 /// the compaction would then retain the garbage, and its input could not be deleted.
 fn prepare_full_compaction(store: &Store, tree: &Tree) -> Result<bool, fjall::Error> {
-    if !store.mark(&[tree])? || !store.flush(tree)? {
-        return Ok(false);
-    }
-    let newest = tree.keyspace.tree.get_highest_persisted_seqno();
+    let seqno = store.database.seqno();
     for _ in 0..SNAPSHOT_CHECKS {
         store.release()?;
-        if Some(store.watermark()) > newest {
-            return Ok(true);
+        if store.watermark() >= seqno {
+            return Ok(store.mark(&[tree])? && store.flush(tree)?);
         }
         if !store.lifecycle.is_running() {
             break;

@@ -4,10 +4,11 @@ use crate::accounting::Accounting;
 use crate::compaction::{self, Compactions};
 use crate::damage::{self, Fault};
 use crate::engine::{
-    Advice, Change, DiskSpace, DiskUsage, Engine, EngineError, Frozen, Page, ScanRange, See, Space, check_keys,
+    Advice, Change, DiskSpace, DiskUsage, Engine, EngineError, Frozen, Live, Page, ScanRange, See, Space,
+    check_keys,
 };
 use crate::last_sync::LastSync;
-use crate::layout::{self, Boundary};
+use crate::layout::{self, SHARDS};
 use crate::lifecycle::{Lifecycle, Role};
 use crate::maintenance::Maintenance;
 use crate::room::{KEPT_FREE_BYTES, TableRoom, free_bytes, keep_spare_room};
@@ -21,7 +22,7 @@ use std::io::{self, ErrorKind};
 use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 /// Most threads that read everything at a start.
 const SCANS_AT_ONCE_MAX: usize = 8;
@@ -49,7 +50,7 @@ impl Default for FjallOptions {
     }
 }
 
-/// Called before a store takes a layout that earlier releases cannot read. If it fails, the split does not start.
+/// Called before a store takes a layout that earlier releases cannot read. If it fails, the engine is broken and not split.
 pub type BeforeSplit = Box<dyn FnOnce() -> io::Result<()> + Send>;
 
 /// A store in a directory. All its trees share one journal, and a commit is one write to that journal and one `fdatasync`.
@@ -62,6 +63,8 @@ pub type BeforeSplit = Box<dyn FnOnce() -> io::Result<()> + Send>;
 pub struct FjallEngine {
     store: Arc<Store>,
     accounting: Arc<Accounting>,
+    compactions: Arc<Compactions>,
+    has_reported_missing_space: AtomicBool,
     /// `None`: the split has been started, or the store is read-only.
     before_split: Mutex<Option<BeforeSplit>>,
 }
@@ -93,7 +96,7 @@ impl FjallEngine {
             tracing::warn!(journal_bytes_left = torn.at, "discarding an incomplete last commit");
             torn.discard().map_err(|error| Fault::Io(format!("truncating a journal: {error}")))?;
         }
-        let tables = TableRoom::of(directory)?;
+        let tables = TableRoom::of(directory, &inspection::shard_keyspaces(directory))?;
         let free = free_bytes(directory).map_err(failed)? + tables.orphan_bytes;
         let read_only_below = Some(tables.compaction_bytes + KEPT_FREE_BYTES).filter(|needed| free < *needed);
         keep_spare_room(directory, read_only_below.is_none());
@@ -110,14 +113,20 @@ impl FjallEngine {
         damage::forget(directory).map_err(failed)?;
         let last_sync = LastSync::open(directory, newest_journal);
         let store = Arc::new(Store::new(opened, directory.to_owned(), lifecycle, last_sync, write_buffer_bytes));
-        let engine = Self { store, accounting: Arc::default(), before_split: Mutex::default() };
+        let engine = Self {
+            store,
+            accounting: Arc::default(),
+            compactions: Arc::default(),
+            has_reported_missing_space: AtomicBool::new(false),
+            before_split: Mutex::default(),
+        };
         engine.start(options, read_only_below).map_err(|error| Fault::Io(error.to_string()))?;
         Ok(engine)
     }
 
     /// Starts the background threads.
     fn start(&self, options: &FjallOptions, read_only_below: Option<u64>) -> Result<(), fjall::Error> {
-        let (store, compactions) = (&self.store, Arc::<Compactions>::default());
+        let (store, compactions) = (&self.store, self.compactions.clone());
         self.accounting.measure(store, &compactions)?;
         if read_only_below.is_none() {
             *self.before_split.lock() = Some(Box::new(|| Ok(())));
@@ -150,13 +159,24 @@ impl FjallEngine {
         }
     }
 
-    /// Starts or resumes the split, unless this process has done so.
-    fn start_split(&self) {
-        let Some(before_split) = self.before_split.lock().take() else { return };
-        let store = self.store.clone();
+    /// Starts the split if the disk has space for it, or resumes it. Does nothing if this process has already done so.
+    fn start_split(&self, live: &[Live]) {
+        let mut before_split = self.before_split.lock();
+        let missing_bytes = split::missing_bytes(live, &self.accounting.latest());
+        if before_split.is_some() && self.store.shards.get().is_none() && missing_bytes > 0 {
+            if !self.has_reported_missing_space.swap(true, Relaxed) {
+                tracing::warn!(
+                    missing_bytes,
+                    "the split into shards waits for disk space; add nodes, delete keys or enlarge the volume"
+                );
+            }
+            return;
+        }
+        let Some(before_split) = before_split.take() else { return };
+        let (store, compactions) = (self.store.clone(), self.compactions.clone());
         let split = move || {
             before_split()?;
-            split::run(&store)
+            split::run(&store, &compactions)
         };
         if let Err(error) = self.store.lifecycle.spawn(Role::Splitter, split) {
             tracing::error!(%error, "cannot start splitting the store; it is retried at the next start");
@@ -230,18 +250,21 @@ impl Engine for FjallEngine {
     }
 
     fn advise(&self, advice: &Advice<'_>) {
-        let (store, boundary) = (&self.store, self.store.view().boundary.clone());
+        let (store, complete_shards) = (&self.store, self.store.view().boundary.complete_shards());
         self.accounting.node_reserve_bytes.store(advice.reserve_bytes, Relaxed);
         *store.space(Space::Hints).live.lock() = Some(advice.hints);
+        let live: [Live; SHARDS] = std::array::from_fn(|shard| (advice.data)(layout::tokens(shard)));
+        let total = Live {
+            items: live.iter().map(|live| live.items).sum(),
+            bytes: live.iter().map(|live| live.bytes).sum(),
+        };
         // During the split, the live data of the single tree and of the shard that is being filled is unknown.
-        let is_single = boundary == Boundary::START && !advice.may_split;
-        *store.space(Space::Data).live.lock() = is_single.then(|| (advice.data)(0..=u64::MAX));
-        let shards = store.shards.get().into_iter().flatten().take(boundary.complete_shards());
-        for (shard, tree) in shards.enumerate() {
-            *tree.live.lock() = Some((advice.data)(layout::tokens(shard)));
+        *store.space(Space::Data).live.lock() = store.shards.get().is_none().then_some(total);
+        for (tree, live) in store.shards.get().into_iter().flatten().zip(live).take(complete_shards) {
+            *tree.live.lock() = Some(live);
         }
         if advice.may_split {
-            self.start_split();
+            self.start_split(&live);
         }
     }
 

@@ -50,7 +50,7 @@ pub(super) fn inspect(directory: &Path) -> Result<Option<TornCommit>, Fault> {
     let version = directory.join(VERSION);
     fs::metadata(&version).map_err(failed(&version))?;
     let synced = Synced::read(directory);
-    let shards = read_numbers(&directory.join(SHARDS)).unwrap_or_default();
+    let shards = shard_keyspaces(directory);
     let tables = inspect_keyspaces(&directory.join("keyspaces"), synced.is_some(), &shards)?;
     let torn = inspect_journals(directory, synced)?;
     if let Some(damage) = damage::noted(directory) {
@@ -58,6 +58,11 @@ pub(super) fn inspect(directory: &Path) -> Result<Option<TornCommit>, Fault> {
         read_tables(tables, &damage)?;
     }
     Ok(torn)
+}
+
+/// The keyspace IDs of the shards.
+pub(super) fn shard_keyspaces(directory: &Path) -> Vec<u64> {
+    read_numbers(&directory.join(SHARDS)).unwrap_or_default()
 }
 
 /// Makes the keyspaces of new shards durable, and records that every later start must find them.

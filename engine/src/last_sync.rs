@@ -54,7 +54,7 @@ pub(super) struct LastSync {
     file: Option<File>,
     /// The newest journal, as far as is known.
     journal: AtomicU64,
-    /// By journal and keyspace ID, a lower bound of the sequence number of the last commit to the active memtable.
+    /// By journal and keyspace ID, the ID of the memtable that has the last commit.
     commits: Mutex<BTreeMap<(u64, u64), u64>>,
 }
 
@@ -70,22 +70,16 @@ impl LastSync {
         self.journal.load(Ordering::Acquire)
     }
 
-    /// The last commit in the oldest journal that is known to be in the active memtable of a keyspace.
-    pub(super) fn unflushed(&self, oldest_journal: u64, keyspace: u64) -> Option<u64> {
+    /// The memtable of a keyspace that is known to have a commit of the oldest journal.
+    pub(super) fn memtable(&self, oldest_journal: u64, keyspace: u64) -> Option<u64> {
         let mut commits = self.commits.lock();
         commits.retain(|(journal, _), _| *journal >= oldest_journal);
         commits.get(&(oldest_journal, keyspace)).copied()
     }
 
-    /// Forgets the commits to a keyspace before its memtable is flushed. Its tables cannot prove the flush: compaction may drop every
-    /// entry that was flushed.
-    pub(super) fn forget(&self, keyspace: u64) {
-        self.commits.lock().retain(|(_, id), _| *id != keyspace);
-    }
-
-    /// Records that a commit to these keyspaces is durable. `journal` is the result of [`journal`](Self::journal) before the commit, and
-    /// `seqno` the next sequence number at that time.
-    pub(super) fn record(&self, journal: u64, seqno: u64, keyspaces: impl IntoIterator<Item = u64>) {
+    /// Records that a commit is durable. `journal` is the result of [`journal`](Self::journal) before the commit, and `seqno` the next
+    /// sequence number at that time. `memtables` has the ID of each keyspace that it wrote to, and of that keyspace's memtable.
+    pub(super) fn record(&self, journal: u64, seqno: u64, memtables: impl IntoIterator<Item = (u64, u64)>) {
         // The engine makes the next journal before it writes to it. If there is one, the commit may be in either.
         if self.directory.join(format!("{}.jnl", journal + 1)).exists() {
             self.journal.fetch_max(journal + 1, Ordering::AcqRel);
@@ -94,7 +88,9 @@ impl LastSync {
         if let Some(file) = &self.file {
             let _ = file.write_all_at(&encode_numbers(&[journal, seqno]), 0);
         }
-        self.commits.lock().extend(keyspaces.into_iter().map(|keyspace| ((journal, keyspace), seqno)));
+        self.commits
+            .lock()
+            .extend(memtables.into_iter().map(|(keyspace, memtable)| ((journal, keyspace), memtable)));
     }
 }
 
@@ -109,18 +105,16 @@ mod tests {
         assert_eq!(noted(), None);
         let last_sync = LastSync::open(place.path(), 3);
         assert_eq!(noted(), None);
-        last_sync.record(last_sync.journal(), 70, [2]);
+        last_sync.record(last_sync.journal(), 70, [(2, 5)]);
         assert_eq!(noted(), Some(Synced { journal: 3, seqno: 70 }));
         fs::write(place.path().join("4.jnl"), "").unwrap();
-        last_sync.record(last_sync.journal(), 80, [2]);
+        last_sync.record(last_sync.journal(), 80, [(2, 6)]);
         assert_eq!(noted(), Some(Synced { journal: 3, seqno: 70 }));
-        last_sync.record(last_sync.journal(), 90, [2]);
+        last_sync.record(last_sync.journal(), 90, [(2, 7)]);
         assert_eq!(noted(), Some(Synced { journal: 4, seqno: 90 }));
-        assert_eq!([1, 2].map(|keyspace| last_sync.unflushed(3, keyspace)), [None, Some(70)]);
-        assert_eq!([1, 2].map(|keyspace| last_sync.unflushed(4, keyspace)), [None, Some(90)]);
-        assert_eq!(last_sync.unflushed(3, 2), None, "the journal was deleted");
-        last_sync.forget(2);
-        assert_eq!(last_sync.unflushed(4, 2), None, "the memtable was flushed");
+        assert_eq!([1, 2].map(|keyspace| last_sync.memtable(3, keyspace)), [None, Some(5)]);
+        assert_eq!([1, 2].map(|keyspace| last_sync.memtable(4, keyspace)), [None, Some(7)]);
+        assert_eq!(last_sync.memtable(3, 2), None, "the journal was deleted");
         let mut bytes = fs::read(place.path().join(FILE)).unwrap();
         bytes[9] ^= 1;
         fs::write(place.path().join(FILE), bytes).unwrap();

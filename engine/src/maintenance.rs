@@ -6,7 +6,7 @@ use crate::engine::Space;
 use crate::inspection;
 use crate::needed_journal::NeededJournal;
 use crate::room::{KEPT_FREE_BYTES, free_bytes};
-use crate::store::Store;
+use crate::store::{Store, accepts_flush};
 use crate::tree::Tree;
 use fjall::{AbstractTree, PersistMode};
 use std::sync::Arc;
@@ -18,10 +18,12 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const RELEASE_BYTES_MAX: u64 = 16 << 20;
 /// All memtables are flushed when a sealed journal has been the oldest for this long, so that idle trees do not retain journals.
 const JOURNAL_AGE_MAX: Duration = Duration::from_secs(30);
-/// The same when the journals exceed their limit or the disk is full.
+/// The limit on that time while the journals are too large or the disk is full.
 const JOURNAL_AGE_MAX_WHEN_SHORT: Duration = Duration::from_secs(2);
 /// Sealed journals may take one part in this many of what the tables take.
 const JOURNALS_DIVISOR: u64 = 12;
+/// While a tree has this many runs in level 0, journals are evicted only if the disk is full: each eviction adds a run to every tree.
+const LEVEL_0_RUNS_BEHIND: usize = 12;
 /// Space beyond the need of compactions at which a read-only store asks to be reopened.
 const REOPEN_BYTES: u64 = 64 << 20;
 
@@ -78,11 +80,15 @@ impl Maintenance {
     fn flush_next(&mut self) -> Result<bool, fjall::Error> {
         let store = self.store.clone();
         let Some(tree) = store.next_flush() else { return Ok(false) };
-        let unreleased_bytes = store.committed_bytes.load(Relaxed) - self.released_at_bytes;
-        if unreleased_bytes >= store.write_buffer_bytes.min(RELEASE_BYTES_MAX) {
+        if self.is_release_due() {
             self.release()?;
         }
         store.flush(tree)
+    }
+
+    fn is_release_due(&self) -> bool {
+        let unreleased_bytes = self.store.committed_bytes.load(Relaxed) - self.released_at_bytes;
+        unreleased_bytes >= self.store.write_buffer_bytes.min(RELEASE_BYTES_MAX)
     }
 
     fn release(&mut self) -> Result<(), fjall::Error> {
@@ -105,7 +111,10 @@ impl Maintenance {
             }
             Some(_) => {}
             None => {
-                if self.evict_journals()? || store.managed_trees().any(Tree::has_old_versions) {
+                if self.evict_journals()?
+                    || self.is_release_due()
+                    || store.managed_trees().any(Tree::has_old_versions)
+                {
                     self.release()?;
                 }
             }
@@ -127,13 +136,16 @@ impl Maintenance {
         let bytes_max = self.journal_bytes_max.min(usage.table_bytes / JOURNALS_DIVISOR);
         let sealed_bytes = (journals.len() as u64 - 1) * inspection::SEALED_JOURNAL_BYTES_MIN;
         let is_short = sealed_bytes > bytes_max.min(writable_bytes);
-        // Under heavy load the oldest journal changes all the time, and their number is what counts.
+        let is_old = since.elapsed() >= if is_short { JOURNAL_AGE_MAX_WHEN_SHORT } else { JOURNAL_AGE_MAX };
+        // Under heavy load no journal stays the oldest for long, so their size must also trigger an eviction.
         let is_far_over = sealed_bytes > bytes_max + inspection::SEALED_JOURNAL_BYTES_MIN;
-        if !is_far_over && since.elapsed() < if is_short { JOURNAL_AGE_MAX_WHEN_SHORT } else { JOURNAL_AGE_MAX } {
+        let trees: Vec<&Tree> = self.store.managed_trees().collect();
+        let is_behind = writable_bytes > 0
+            && trees.iter().any(|tree| tree.keyspace.tree.l0_run_count() >= LEVEL_0_RUNS_BEHIND);
+        if !(is_old || is_far_over) || is_behind || !trees.iter().all(|tree| accepts_flush(tree)) {
             return Ok(false);
         }
         self.oldest_journal = None;
-        let trees: Vec<&Tree> = self.store.managed_trees().collect();
         self.store.mark(&trees)?;
         for tree in trees {
             self.store.flush(tree)?;
@@ -153,8 +165,9 @@ impl Maintenance {
             let version = tree.version();
             let is_recorded =
                 recorded.as_ref().is_some_and(|recorded| recorded.version(tree.id()) == Some(version));
+            // The tables cannot show whether a commit was flushed: compaction may have dropped all its entries.
             if is_recorded
-                || last_sync.unflushed(journal, tree.id()) > tree.keyspace.tree.get_highest_persisted_seqno()
+                || last_sync.memtable(journal, tree.id()) == Some(tree.keyspace.tree.active_memtable().id())
             {
                 needed.add(tree.id(), version);
             }

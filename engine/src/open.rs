@@ -14,7 +14,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
-/// fjall's workers only rotate journals, maintain [`Space::Meta`] and finish recovery. They queue work for each other through a bounded
+/// fjall's workers rotate journals, maintain [`Space::Meta`], finish recovery, and flush a memtable that outgrows fjall's limit. They
+/// queue work for each other through a bounded
 /// channel, so a single worker could wait for itself. Of two, only one compacts.
 const WORKER_THREADS: usize = 2;
 /// Most file descriptors cached.

@@ -14,6 +14,10 @@ const DELAY: Duration = Duration::from_secs(60);
 const URGENT_DIVISOR: u64 = 128;
 /// Less garbage is never worth a compaction.
 const GARBAGE_BYTES_MIN: u64 = 256 << 10;
+/// A tree gets no leveled compaction during a full one. Its level 0 can absorb about this many bytes meanwhile, and then all commits wait.
+const ABSORBED_BYTES_MAX: f64 = 256e6;
+/// The assumed speed of a compaction.
+const COMPACTION_BYTES_PER_SECOND: f64 = 100e6;
 
 /// A tree that may be compacted.
 #[derive(Clone, Copy, Debug, Default)]
@@ -25,6 +29,7 @@ pub(super) struct Candidate {
     pub(super) needed_bytes: u64,
     /// For how long it has been [wasteful](Candidate::is_wasteful).
     pub(super) wasteful_for: Duration,
+    pub(super) write_bytes_per_second: f64,
     /// A compaction was requested regardless of garbage.
     pub(super) needs_rewrite: bool,
 }
@@ -55,6 +60,11 @@ impl Candidate {
         self.has_garbage(DELAYED_DIVISOR)
     }
 
+    /// Whether a full compaction is expected to finish before it blocks commits.
+    fn can_absorb_writes(&self) -> bool {
+        self.write_bytes_per_second * self.needed_bytes as f64 / COMPACTION_BYTES_PER_SECOND <= ABSORBED_BYTES_MAX
+    }
+
     fn has_garbage(&self, divisor: u64) -> bool {
         self.garbage_bytes >= GARBAGE_BYTES_MIN.max(self.disk_bytes / divisor)
     }
@@ -74,6 +84,7 @@ pub(super) fn choose(candidates: &[Candidate], free: FreeSpace) -> Option<Reclai
         writable => free.available_bytes.min(free.reserved_bytes + writable / 4 * 3),
     };
     let fitting = candidates.iter().filter(is_due).filter(|tree| tree.needed_bytes <= bytes_max);
+    let fitting = fitting.filter(|tree| free.writable_bytes == 0 || tree.can_absorb_writes());
     let best =
         fitting.max_by_key(|tree| (u128::from(tree.garbage_bytes) << 32) / u128::from(tree.disk_bytes.max(1)))?;
     Some(Reclaim { id: best.id, needed_bytes: best.needed_bytes, is_urgent })
@@ -118,6 +129,14 @@ mod tests {
         assert_eq!(chosen(&trees, 300, 30), None);
         assert_eq!(chosen(&trees, 300, 29), Some((2, true)));
         assert_eq!(chosen(&[tree(1, 300, 2)], 300, 0), None, "not worth rewriting the tree");
+    }
+
+    #[test]
+    fn a_large_tree_under_heavy_writes_is_compacted_only_when_the_disk_is_full() {
+        let written = |write_bytes_per_second| [Candidate { write_bytes_per_second, ..tree(1, 100_000, 50_000) }];
+        assert_eq!(chosen(&written(400e3), 100_000, 100_000), Some((1, false)));
+        assert_eq!(chosen(&written(5e6), 100_000, 100_000), None);
+        assert_eq!(chosen(&written(5e6), 100_000, 0), Some((1, true)));
     }
 
     #[test]

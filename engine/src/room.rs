@@ -23,11 +23,11 @@ use std::time::Duration;
 pub(super) const KEPT_FREE_BYTES: u64 = 16 << 20;
 /// Tables below level 0 that a leveled compaction is expected to merge. fjall merges up to 50: in a model of its choices, with 1,200
 /// tables and evenly spread keys, 6 % of the compactions took more than 12, and up to 31. Reserving space for those would make stores
-/// of earlier releases read-only. In a sharded store they fit into the space that is reserved for the largest shard.
+/// of earlier releases read-only. In a sharded store, new writes leave space for a whole shard.
 const MERGED_TABLES_MAX: u64 = 12;
 /// A compaction checks the disk each time it has processed this many bytes.
 const CHECK_INTERVAL_BYTES: usize = 1 << 20;
-/// How long a compaction may delay closing the store.
+/// How long a compaction may delay closing the store. One that finds only deleted entries never calls the guard, and runs to its end.
 const CLOSING_TIMEOUT: Duration = Duration::from_secs(2);
 const SPARE_BYTES: i64 = 2 << 20;
 
@@ -41,8 +41,8 @@ pub(super) struct TableRoom {
 }
 
 impl TableRoom {
-    /// Measures the files in the engine's directory.
-    pub(super) fn of(directory: &Path) -> Result<Self, Fault> {
+    /// Measures the files in the engine's directory. `shards` has the IDs of the keyspaces that fjall does not compact.
+    pub(super) fn of(directory: &Path, shards: &[u64]) -> Result<Self, Fault> {
         let mut room = Self::default();
         for keyspace in keyspaces(&directory.join("keyspaces"))? {
             let tables = manifest::read_tables(&keyspace)?;
@@ -56,7 +56,9 @@ impl TableRoom {
                     None => room.orphan_bytes += bytes,
                 }
             }
-            room.compaction_bytes = room.compaction_bytes.max(leveled_bytes(current));
+            if !shards.iter().any(|id| keyspace.ends_with(id.to_string())) {
+                room.compaction_bytes = room.compaction_bytes.max(leveled_bytes(current));
+            }
         }
         Ok(room)
     }

@@ -1,11 +1,12 @@
 //! Splits the single tree into shards, in place and while the store serves reads and writes.
 //!
 //! Each step commits one page of entries to the shards together with the new [`Boundary`], so a crash loses nothing and the next start
-//! resumes there. Tables of the single tree are dropped as soon as the boundary has passed them, so the split needs little free space.
+//! resumes there. Tables of the single tree are dropped as soon as the boundary has passed them, so the split frees space as it proceeds.
 //! Dropping tables can make deleted entries reappear in the single tree, but no read looks below the boundary there.
 
-use crate::compaction::wait_for_recovery;
-use crate::engine::{Change, EngineError, ScanRange, Space};
+use crate::accounting::Measurement;
+use crate::compaction::{Compactions, wait_for_recovery};
+use crate::engine::{Change, EngineError, Live, ScanRange, Space};
 use crate::inspection;
 use crate::layout::{BOUNDARY_KEY, Boundary, SHARDS};
 use crate::room::{KEPT_FREE_BYTES, free_bytes};
@@ -23,22 +24,35 @@ const PAGE_BYTES_MAX: usize = 1 << 20;
 const PAGE_ITEMS_MAX: usize = 4096;
 /// Steps between two attempts to drop tables of the single tree.
 const STEPS_PER_DROP: u32 = 8;
-/// Free space that a step leaves for flushes and small records.
+/// Free space that a step leaves for flushes and small records, in addition to that for compactions.
 const FREE_BYTES_MIN: u64 = 2 * KEPT_FREE_BYTES;
 const FULL_DISK_INTERVAL: Duration = Duration::from_secs(1);
 /// A shard above this size is rewritten once it is complete. Entries that arrive in key order reach the last level without a
 /// compaction, and such tables keep their indexes and filters in memory.
 const REWRITE_ABOVE_BYTES: u64 = 256 << 20;
 
+/// Free space that the disk lacks for a split, given the live data of each future shard.
+///
+/// Once the garbage is gone, there must be space to compact the largest shard. Otherwise the split store would refuse writes, and could
+/// not free the space of data that moves to other nodes either.
+pub(super) fn missing_bytes(shards: &[Live], measured: &Measurement) -> u64 {
+    let (largest, total) =
+        shards.iter().fold((0, 0), |(largest, total), live| (live.bytes.max(largest), total + live.bytes));
+    let live_table_bytes = measured.usage.table_bytes.saturating_sub(measured.usage.garbage_bytes);
+    let shard_bytes = u128::from(live_table_bytes) * u128::from(largest) / u128::from(total.max(1));
+    let needed_bytes = u64::try_from(shard_bytes).unwrap_or(live_table_bytes) + KEPT_FREE_BYTES;
+    needed_bytes.saturating_sub(measured.available_bytes + measured.usage.garbage_bytes)
+}
+
 /// The body of the thread. It uses at most half of its time, and ends when the single tree is empty.
-pub(super) fn run(store: &Store) -> Result<(), fjall::Error> {
+pub(super) fn run(store: &Store, compactions: &Compactions) -> Result<(), fjall::Error> {
     create_shards(store)?;
     let mut steps = 0;
     while store.view().boundary != Boundary::End {
         if !store.lifecycle.is_running() {
             return Ok(());
         }
-        if free_bytes(&store.directory)?.saturating_sub(store.memtable_bytes()) < FREE_BYTES_MIN {
+        if !has_space(store, compactions)? {
             drop_moved_tables(store)?;
             thread::park_timeout(FULL_DISK_INTERVAL);
             continue;
@@ -64,6 +78,14 @@ pub(super) fn run(store: &Store) -> Result<(), fjall::Error> {
         thread::park_timeout(FULL_DISK_INTERVAL);
     }
     drop_moved_tables(store)
+}
+
+/// Whether another step leaves enough space for running compactions, and for a leveled compaction of any shard.
+fn has_space(store: &Store, compactions: &Compactions) -> Result<bool, fjall::Error> {
+    let shards = store.trees().filter(|tree| tree.is_shard());
+    let reserved_bytes =
+        shards.map(Tree::leveled_compaction_bytes).max().unwrap_or(0).max(compactions.pending_bytes());
+    Ok(free_bytes(&store.directory)? >= store.memtable_bytes() + reserved_bytes + FREE_BYTES_MIN)
 }
 
 fn create_shards(store: &Store) -> Result<(), fjall::Error> {
@@ -138,4 +160,27 @@ fn drop_moved_tables(store: &Store) -> Result<(), fjall::Error> {
         Boundary::End => tree.drop_range::<&Bytes, _>(..)?,
     }
     store.release().map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_split_requires_space_for_the_largest_shard_and_counts_garbage_as_space() {
+        const GB: u64 = 1_000_000_000;
+        let missing_gb = |largest_gb: u64, table_gb: u64, garbage_gb: u64, available_gb: u64| {
+            let mut shards = [Live { items: 1, bytes: 10 * GB }; SHARDS];
+            shards[3].bytes = largest_gb * GB;
+            let mut measured = Measurement::default();
+            (measured.usage.table_bytes, measured.usage.garbage_bytes) = (table_gb * GB, garbage_gb * GB);
+            measured.available_bytes = available_gb * GB + KEPT_FREE_BYTES;
+            missing_bytes(&shards, &measured) / GB
+        };
+        assert_eq!(missing_gb(10, 160, 0, 10), 0);
+        assert_eq!(missing_gb(10, 160, 0, 1), 9);
+        assert_eq!(missing_gb(10, 80, 0, 5), 0, "compressed data");
+        assert_eq!(missing_gb(10, 320, 160, 1), 0, "half of the data has moved away");
+        assert_eq!(missing_gb(150, 300, 0, 100), 50, "one hash tag has half of the data");
+    }
 }

@@ -18,9 +18,8 @@ use std::time::Duration;
 /// commits wait.
 const FLUSH_ABOVE_BUFFERS: u64 = 3;
 const WAIT_ABOVE_BUFFERS: u64 = 5;
-/// The same two limits for a single memtable. Both are below the size at which fjall flushes by itself.
-const FLUSH_ABOVE_BYTES: u64 = 32 << 20;
-const WAIT_ABOVE_BYTES: u64 = 52 << 20;
+/// Commits also wait while one memtable exceeds this size, so that the largest batch keeps it below the size at which fjall flushes.
+const WAIT_ABOVE_BYTES: u64 = 46 << 20;
 /// A tree with this many runs in level 0 is not flushed. At 30, fjall would block a commit that holds the writer lock.
 const LEVEL_0_RUNS_MAX: usize = 24;
 const MEMORY_POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -233,8 +232,9 @@ impl Store {
         let (journal, seqno) = (self.last_sync.journal(), self.database.seqno());
         batch.durability(Some(PersistMode::SyncData)).commit()?;
         *self.view.write() = Arc::new(View { snapshot: self.database.snapshot(), boundary });
-        self.last_sync.record(journal, seqno, written.iter().map(|tree| tree.id()));
-        written.iter().for_each(|tree| tree.update_memtable_bytes());
+        let memtables: Vec<_> =
+            written.iter().filter_map(|tree| Some((tree.id(), tree.measure_memtable()?))).collect();
+        self.last_sync.record(journal, seqno, memtables);
         Ok(())
     }
 
@@ -260,20 +260,27 @@ impl Store {
         self.trees().map(|tree| tree.memtable_bytes.load(Relaxed)).max().unwrap_or(0)
     }
 
-    fn needs_flush(&self) -> bool {
+    fn is_over_budget(&self) -> bool {
         self.active_memtable_bytes() > self.write_buffer_bytes.saturating_mul(FLUSH_ABOVE_BUFFERS)
-            || self.largest_memtable_bytes() > self.write_buffer_bytes.saturating_mul(2).min(FLUSH_ABOVE_BYTES)
+    }
+
+    fn is_oversized(&self, tree: &Tree) -> bool {
+        tree.memtable_bytes.load(Relaxed) > self.write_buffer_bytes.saturating_mul(2).min(tree.flush_bytes)
+    }
+
+    fn needs_flush(&self) -> bool {
+        self.is_over_budget() || self.trees().any(|tree| self.is_oversized(tree))
     }
 
     /// The tree to flush now, if any. All trees share one memory budget, and flushing the largest memtable makes the fewest tables.
     pub(super) fn next_flush(&self) -> Option<&Tree> {
-        if !self.needs_flush() {
-            return None;
-        }
         // Flushing tiny memtables does not help while a large one waits for its tree to be compacted.
-        let bytes_min = self.largest_memtable_bytes() / 16;
-        let trees = self.trees().filter(|tree| tree.memtable_bytes.load(Relaxed) > bytes_min);
-        trees.filter(|tree| accepts_flush(tree)).max_by_key(|tree| tree.memtable_bytes.load(Relaxed))
+        let (is_over_budget, bytes_min) = (self.is_over_budget(), self.largest_memtable_bytes() / 16);
+        // During a full compaction, level 0 has room for only a few more tables.
+        let can_relieve =
+            |tree: &Tree| tree.memtable_bytes.load(Relaxed) > bytes_min && !tree.is_compacting_fully.load(Relaxed);
+        let due = self.trees().filter(|tree| self.is_oversized(tree) || is_over_budget && can_relieve(tree));
+        due.filter(|tree| accepts_flush(tree)).max_by_key(|tree| tree.memtable_bytes.load(Relaxed))
     }
 
     /// Writes a tree's memtable as a table. Returns `false` if that is not possible now.
@@ -285,10 +292,9 @@ impl Store {
         let Some(writer) = self.writer.try_lock_for(LOCK_TIMEOUT).filter(|_| accepts_flush(tree)) else {
             return Ok(false);
         };
-        self.last_sync.forget(tree.id());
         let bytes = tree.keyspace.tree.rotate_memtable().map_or(0, |memtable| memtable.size());
         self.flushing_bytes.fetch_add(bytes, Relaxed);
-        tree.update_memtable_bytes();
+        tree.measure_memtable();
         drop(writer);
         tree.keyspace.tree.flush(&flush_lock, self.watermark())?;
         self.flushing_bytes.fetch_sub(bytes, Relaxed);
@@ -324,6 +330,6 @@ impl Store {
 }
 
 /// Whether another flush keeps a tree below the limits at which fjall blocks commits.
-fn accepts_flush(tree: &Tree) -> bool {
+pub(super) fn accepts_flush(tree: &Tree) -> bool {
     tree.keyspace.tree.l0_run_count() < LEVEL_0_RUNS_MAX && tree.keyspace.sealed_memtable_count() < 2
 }

@@ -161,7 +161,7 @@ fn a_tree_without_garbage_reports_none() {
         let (store, tree) = (model.engine.store(), model.engine.store().space(Space::Data));
         assert!(store.flush(tree).unwrap());
         model.advise();
-        assert_eq!(tree.garbage_bytes().unwrap(), 0, "values of {value_bytes} bytes");
+        assert_eq!(tree.garbage_bytes(), 0, "values of {value_bytes} bytes");
         assert!(tree.full_compaction_bytes() >= tree.keyspace.disk_space() * 9 / 10);
     }
 }

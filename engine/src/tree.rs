@@ -23,8 +23,12 @@ const TABLE_BYTES: (u64, u64) = (16 << 20, 64 << 20);
 const TABLES_MAX: u64 = 1000;
 /// Tables in level 0 of a shard that trigger a compaction. Shards flush small memtables, so they collect more than fjall's four.
 const SHARD_LEVEL_0_TABLES: u8 = 8;
-/// Memtable size at which fjall flushes a keyspace by itself. The store always flushes earlier.
+/// Memtable size at which fjall flushes a keyspace by itself. In stores of the first two releases, it is 16 MiB for all but the data.
 const FJALL_MEMTABLE_BYTES: u64 = 64 << 20;
+/// Memtable sizes at which the store flushes, before fjall does: for the single tree of data, a shard, and any other tree.
+const FLUSH_BYTES_SINGLE: u64 = 32 << 20;
+const FLUSH_BYTES_SHARD: u64 = TABLE_BYTES.0;
+const FLUSH_BYTES_OTHER: u64 = 8 << 20;
 /// A key that no keyspace contains.
 const UNUSED_KEY: &[u8] = &[0];
 /// Upper estimates of what the encoding adds to each entry and to each block of a table.
@@ -38,8 +42,13 @@ pub(super) struct Tree {
     pub(super) keyspace: Keyspace,
     /// `None`: the tree of a [`Space`].
     shard: Option<usize>,
-    /// Size of the active memtable. Changes only under the store's writer lock.
+    /// Memtable size above which the tree is flushed.
+    pub(super) flush_bytes: u64,
+    /// Size of the active memtable.
     pub(super) memtable_bytes: AtomicU64,
+    /// Bytes added to memtables since the store was opened.
+    pub(super) written_bytes: AtomicU64,
+    pub(super) is_compacting_fully: AtomicBool,
     /// The latest report of the node. `None`: unknown, so the tree is never fully compacted.
     pub(super) live: Mutex<Option<Live>>,
     /// Requests a full compaction even if the tree has no garbage.
@@ -56,7 +65,8 @@ impl Tree {
                 .compaction_strategy(Arc::new(Leveled::default().with_table_target_size(TABLE_BYTES.0)))
                 .max_memtable_size(FJALL_MEMTABLE_BYTES)
         };
-        Ok(Self::new(database.keyspace(space.name(), options)?, None))
+        let flush_bytes = if space == Space::Data { FLUSH_BYTES_SINGLE } else { FLUSH_BYTES_OTHER };
+        Ok(Self::new(database.keyspace(space.name(), options)?, None, flush_bytes))
     }
 
     /// Opens or creates a shard.
@@ -68,17 +78,20 @@ impl Tree {
             KeyspaceCreateOptions::default()
                 .compaction_strategy(Arc::new(never))
                 .max_memtable_size(u64::MAX)
-                // In all levels, so that no compaction writes more than it reads.
+                // In all levels, so that no compaction of a shard writes more than it reads.
                 .data_block_compression_policy(CompressionPolicy::all(CompressionType::Lz4))
         };
-        Ok(Self::new(database.keyspace(&shard_name(shard), options)?, Some(shard)))
+        Ok(Self::new(database.keyspace(&shard_name(shard), options)?, Some(shard), FLUSH_BYTES_SHARD))
     }
 
-    fn new(keyspace: Keyspace, shard: Option<usize>) -> Self {
+    fn new(keyspace: Keyspace, shard: Option<usize>, flush_bytes: u64) -> Self {
         Self {
             memtable_bytes: AtomicU64::new(keyspace.tree.active_memtable().size()),
             keyspace,
             shard,
+            flush_bytes,
+            written_bytes: AtomicU64::new(0),
+            is_compacting_fully: AtomicBool::new(false),
             live: Mutex::default(),
             needs_rewrite: AtomicBool::new(false),
             uncompressed_bytes: Mutex::default(),
@@ -103,8 +116,12 @@ impl Tree {
         self.keyspace.tree.version_free_list_len() > 0
     }
 
-    pub(super) fn update_memtable_bytes(&self) {
-        self.memtable_bytes.store(self.keyspace.tree.active_memtable().size(), Ordering::Relaxed);
+    /// Records the size of the active memtable. Returns its ID, unless it is empty.
+    pub(super) fn measure_memtable(&self) -> Option<u64> {
+        let memtable = self.keyspace.tree.active_memtable();
+        let bytes_before = self.memtable_bytes.swap(memtable.size(), Ordering::Relaxed);
+        self.written_bytes.fetch_add(memtable.size().saturating_sub(bytes_before), Ordering::Relaxed);
+        (!memtable.is_empty()).then(|| memtable.id())
     }
 
     /// Adds an entry that no read returns, to raise the tree's highest sequence number.
@@ -131,7 +148,10 @@ impl Tree {
 
     /// Rewrites all tables into the last level, without deletions and replaced values.
     pub(super) fn compact_fully(&self, watermark: SeqNo) -> Result<(), LsmError> {
-        self.keyspace.tree.major_compact(table_bytes(self.full_compaction_bytes()), watermark)
+        self.is_compacting_fully.store(true, Ordering::Relaxed);
+        let compacted = self.keyspace.tree.major_compact(table_bytes(self.full_compaction_bytes()), watermark);
+        self.is_compacting_fully.store(false, Ordering::Relaxed);
+        compacted
     }
 
     /// Bytes that the largest expected leveled compaction writes before it frees any.
@@ -142,24 +162,25 @@ impl Tree {
         leveled_bytes(runs.flat_map(|(level, run)| run.iter().map(move |table| (level, table.metadata.file_size))))
     }
 
-    /// Upper bound of the bytes that a full compaction writes.
+    /// Upper estimate of the bytes that a full compaction writes.
     pub(super) fn full_compaction_bytes(&self) -> u64 {
-        // Indexes and filters add less than the encoding of entries, and a few bytes for each block.
+        // The index has a key for each 4 KiB block, which adds a quarter with keys of 1 KiB.
         let live =
-            self.live.lock().map(|live| live.bytes + live.bytes / 32 + live.items * 2 * ENTRY_OVERHEAD_BYTES);
+            self.live.lock().map(|live| live.bytes + live.bytes / 4 + live.items * 2 * ENTRY_OVERHEAD_BYTES);
         self.keyspace.disk_space().min(live.unwrap_or(u64::MAX))
     }
 
     /// Estimates the bytes on disk that a full compaction would free. It errs on the low side.
     ///
     /// Live data is compared with the uncompressed size of the tables, so that compression does not hide garbage.
-    pub(super) fn garbage_bytes(&self) -> Result<u64, LsmError> {
-        let Some(live) = *self.live.lock() else { return Ok(0) };
+    pub(super) fn garbage_bytes(&self) -> u64 {
+        let Some(live) = *self.live.lock() else { return 0 };
         let (version, mut known) = (self.keyspace.tree.current_version(), self.uncompressed_bytes.lock());
         let mut current = HashMap::with_capacity(version.table_count());
         let (mut disk_bytes, mut entries, mut overhead_bytes) = (0, 0, 0);
         for table in version.iter_tables() {
-            let bytes = known.get(&table.id()).copied().map_or_else(|| uncompressed_bytes(table), Ok)?;
+            let bytes = known.get(&table.id()).copied().or_else(|| uncompressed_bytes(table));
+            let bytes = bytes.unwrap_or(table.metadata.file_size);
             current.insert(table.id(), bytes);
             disk_bytes += table.metadata.file_size;
             entries += table.metadata.item_count;
@@ -172,20 +193,21 @@ impl Tree {
         let by_entries = entries.saturating_sub(live.items) * ENTRY_BYTES_MIN;
         let garbage = u128::from(by_bytes.max(by_entries).min(stored_bytes));
         let on_disk = (garbage * u128::from(disk_bytes)).checked_div(stored_bytes.into()).unwrap_or(0);
-        Ok(u64::try_from(on_disk).unwrap_or(disk_bytes))
+        u64::try_from(on_disk).unwrap_or(disk_bytes)
     }
 
-    /// Bytes of table files that are not current: the output of a running compaction, and replaced tables that await deletion.
-    pub(super) fn transient_bytes(&self) -> u64 {
+    /// Bytes of the table files from an ID on that are not current: the output of a running compaction, and replaced tables that await
+    /// deletion.
+    pub(super) fn transient_bytes(&self, first_table: u64) -> u64 {
         let version = self.keyspace.tree.current_version();
         let mut current: Vec<u64> = version.iter_tables().map(Table::id).collect();
         current.sort_unstable();
-        let is_current = |file: &fs::DirEntry| {
+        let is_transient = |file: &fs::DirEntry| {
             let id = file.file_name().to_str().and_then(|name| name.parse().ok());
-            id.is_some_and(|id| current.binary_search(&id).is_ok())
+            id.is_some_and(|id| id >= first_table && current.binary_search(&id).is_err())
         };
         let files = fs::read_dir(self.keyspace.path().join("tables")).into_iter().flatten().flatten();
-        files.filter(|file| !is_current(file)).filter_map(|file| Some(file.metadata().ok()?.len())).sum()
+        files.filter(is_transient).filter_map(|file| Some(file.metadata().ok()?.len())).sum()
     }
 }
 
@@ -199,9 +221,9 @@ fn table_bytes(tree_bytes: u64) -> u64 {
 }
 
 /// Reads the size of a table's data blocks before compression, which lsm-tree stores but does not expose.
-fn uncompressed_bytes(table: &Table) -> Result<u64, LsmError> {
-    let block = Block::from_file(&File::open(&*table.path)?, table.regions.metadata, CompressionType::None)?;
-    let entry = DataBlock::new(block).point_read(b"user_data_size", SeqNo::MAX);
-    let bytes = entry.and_then(|entry| entry.value.first_chunk().copied());
-    Ok(bytes.map_or(table.metadata.file_size, u64::from_le_bytes))
+fn uncompressed_bytes(table: &Table) -> Option<u64> {
+    let block =
+        Block::from_file(&File::open(&*table.path).ok()?, table.regions.metadata, CompressionType::None).ok()?;
+    let entry = DataBlock::new(block).point_read(b"user_data_size", SeqNo::MAX)?;
+    Some(u64::from_le_bytes(*entry.value.first_chunk()?))
 }

@@ -60,7 +60,7 @@ fn main() -> anyhow::Result<()> {
         .with_ansi(std::io::IsTerminal::is_terminal(&std::io::stderr()))
         .with_writer(std::io::stderr)
         .finish()
-        .with(filter.unwrap_or_else(|| Targets::new().with_default(Level::INFO)))
+        .with(filter.unwrap_or_else(default_log_filter))
         .init();
     // What a sidecar does is little, and takes less memory with a single thread.
     let threads = matches!(arguments.command, Command::Sidecar(_)).then_some(1);
@@ -79,6 +79,11 @@ fn main() -> anyhow::Result<()> {
         #[cfg(feature = "backup")]
         Command::Backups(arguments) => backup::exit(runtime.block_on(arguments.run())),
     }
+}
+
+/// At level INFO, lsm-tree logs each tree that it opens or compacts.
+fn default_log_filter() -> Targets {
+    Targets::new().with_default(Level::INFO).with_target("lsm_tree", Level::WARN)
 }
 
 /// Each thread keeps some memory for itself. A small container on a large host gets no more than it has room for.

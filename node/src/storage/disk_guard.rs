@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 const PLENTY_BYTES: u64 = 1 << 30;
 const PLENTY_FOR: Duration = Duration::from_millis(100);
 
-/// After a large write has filled the disk, at most one part in this many of the reserve must be free in addition to the reserve.
+/// A full disk admits data again when the write that filled it would fit. That write counts as at most the reserve divided by this.
 const WANTED_DIVISOR: u64 = 8;
 
 /// What a write is for. It matters only while the disk is full.

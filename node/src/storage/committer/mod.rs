@@ -126,8 +126,8 @@ impl Committer {
         Ok(Reservation(Held { bytes: Some(bytes), upkeep: None, has_data: purpose == Purpose::Data }))
     }
 
-    /// Waits for a place in the queue for upkeep: removals, and the node's own small records. Upkeep is accepted while the queue is full
-    /// of data, and for the longest while the disk is full.
+    /// Waits for a place in the queue for upkeep: removals, and the node's own small records. Upkeep is accepted even while the queue
+    /// is full of data, and is the last thing that a full disk refuses.
     pub async fn reserve_control(&self) -> Reservation {
         let upkeep = self.0.shared.upkeep_left.clone().acquire_owned().await;
         // A broken engine has no places, and the submit reports that.

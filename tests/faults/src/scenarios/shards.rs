@@ -149,13 +149,22 @@ async fn crash_during_split(cluster: &mut Cluster) -> anyhow::Result<Found> {
 async fn crash_during_compaction(cluster: &mut Cluster) -> anyhow::Result<Found> {
     until_metric(cluster, "annulus_storage_shards", |shards| shards == 16)?;
     let mut model = Model::load(cluster)?;
-    // Overwrites and deletions, in numbers that exceed the memtables.
+    // A second value for each key fills a journal, after which the node flushes all shards.
     model.write(cluster, 0..KEYS, |key| Some(key + CRASHES_MAX * KEYS))?;
+    let table_bytes = |metrics: &Metrics| {
+        anyhow::Ok(metrics.get("annulus_disk_used_bytes")? - metrics.get("annulus_disk_journal_bytes")?)
+    };
+    eventually(TIMEOUT, || {
+        let metrics = metrics(cluster)?;
+        ensure!(
+            table_bytes(&metrics)? > metrics.get("annulus_stored_bytes")? * 9 / 10,
+            "the shards are not flushed"
+        );
+        Ok(())
+    })?;
     slow_down(cluster).await?;
     model.write(cluster, (0..KEYS).filter(|key| key % 3 > 0), |_| None)?;
-    let is_compacted = |metrics: &Metrics| {
-        let table_bytes = metrics.get("annulus_disk_used_bytes")? - metrics.get("annulus_disk_journal_bytes")?;
-        Ok(table_bytes < metrics.get("annulus_stored_bytes")? * 3 / 2)
-    };
+    let is_compacted =
+        |metrics: &Metrics| Ok(table_bytes(metrics)? < metrics.get("annulus_stored_bytes")? * 3 / 2);
     model.crash_until(cluster, is_compacted).await
 }
