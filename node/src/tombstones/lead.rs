@@ -71,8 +71,14 @@ impl Leader {
         Self { ring, replica, peers, waiting, next: Mutex::new(Some(next)) }
     }
 
-    /// Removes objects from all replicas, and returns for each whether it is gone.
-    pub async fn remove(&self, installed: &Installed, objects: &[DeadObject]) -> Result<Vec<bool>, CollectError> {
+    /// Removes objects from all replicas, and returns for each whether it is gone. `may_wait`: a few objects may wait for those
+    /// of other owners, at the first member.
+    pub async fn remove(
+        &self,
+        installed: &Installed,
+        objects: &[DeadObject],
+        may_wait: bool,
+    ) -> Result<Vec<bool>, CollectError> {
         // Without this, a member that hangs would stall the caller until a call times out.
         let unreachable = async {
             loop {
@@ -85,7 +91,7 @@ impl Leader {
         tokio::select! {
             biased;
             error = unreachable => Err(error),
-            removed = self.hand_over_or_lead(installed, objects) => removed,
+            removed = self.hand_over_or_lead(installed, objects, may_wait) => removed,
         }
     }
 
@@ -94,8 +100,10 @@ impl Leader {
         &self,
         installed: &Installed,
         objects: &[DeadObject],
+        may_wait: bool,
     ) -> Result<Vec<bool>, CollectError> {
-        if objects.len() < OBJECTS_MAX
+        if may_wait
+            && objects.len() < OBJECTS_MAX
             && keys_bytes(objects) <= HANDED_OVER_BYTES_MAX
             && let Some(refused) = self.hand_over(installed, objects).await?
         {

@@ -24,7 +24,9 @@ use tokio::sync::Notify;
 /// Maximum number of objects that are removed concurrently, and bytes of their keys. A collection spends most of its time in grace
 /// periods, which concurrent collections share.
 const WAVE_OBJECTS_MAX: usize = 16 * OBJECTS_MAX;
-const WAVE_BYTES_MAX: usize = 2 << 20;
+const WAVE_KEY_BYTES_MAX: usize = 2 << 20;
+/// Maximum cost of scanning them, so that large values are freed soon after they are found: about 128 MiB.
+const WAVE_UNITS_MAX: i64 = 65_536;
 /// Maximum memory for objects that wait for removal, and the memory for each besides its key.
 const QUEUE_BYTES_MAX: usize = 8 << 20;
 const QUEUED_OVERHEAD_BYTES: usize = 160;
@@ -97,7 +99,16 @@ struct Wave {
     objects: Vec<DeadObject>,
     /// The cost of scanning each.
     units: Vec<i64>,
-    bytes: usize,
+    total_units: i64,
+    key_bytes: usize,
+}
+
+impl Wave {
+    fn is_full(&self) -> bool {
+        self.objects.len() >= WAVE_OBJECTS_MAX
+            || self.key_bytes >= WAVE_KEY_BYTES_MAX
+            || self.total_units >= WAVE_UNITS_MAX
+    }
 }
 
 /// Why a round ended early.
@@ -135,6 +146,7 @@ impl<'a> Remover<'a> {
                 RoundError::Engine(_) => tracing::warn!(%error, "tombstone scan failed"),
                 RoundError::Collect(_) => tracing::debug!(%error, "tombstone collection failed"),
             }
+            self.budget.reward(-wave.total_units);
             queued.values().chain(&wave.objects).for_each(|object| removals.retry_later(object));
             let mut view = view.lock();
             view.failed += 1;
@@ -162,10 +174,6 @@ impl<'a> Remover<'a> {
             slots.clear();
         }
         for (slot, sum) in slots.into_iter().zip(sums) {
-            if self.budget.is_spent() {
-                // This may extend the budget.
-                self.remove_wave(installed).await?;
-            }
             if self.budget.is_spent() {
                 break;
             }
@@ -263,15 +271,14 @@ impl<'a> Remover<'a> {
         }
     }
 
-    /// Adds an object to the wave, and removes the wave if that is full.
+    /// Adds an object to the wave, and removes the wave if that is full. `units`: the cost of scanning the object.
     async fn add(&mut self, installed: &Installed, object: DeadObject, units: i64) -> Result<(), CollectError> {
-        self.wave.bytes += object_bytes(&object);
+        self.budget.reward(units);
+        self.wave.key_bytes += object_bytes(&object);
+        self.wave.total_units += units;
         self.wave.objects.push(object);
         self.wave.units.push(units);
-        if self.wave.objects.len() >= WAVE_OBJECTS_MAX || self.wave.bytes >= WAVE_BYTES_MAX {
-            self.remove_wave(installed).await?;
-        }
-        Ok(())
+        if self.wave.is_full() { self.remove_wave(installed).await } else { Ok(()) }
     }
 
     /// Removes the objects of the wave from all replicas. After an error they are still in the wave.
@@ -280,14 +287,16 @@ impl<'a> Remover<'a> {
         if self.wave.objects.is_empty() {
             return Ok(());
         }
-        let removed = leader.remove(installed, &self.wave.objects).await?;
+        // Handing objects over saves messages but takes seconds, and more garbage waits behind a full wave.
+        let removed = leader.remove(installed, &self.wave.objects, !self.wave.is_full()).await?;
         let Wave { objects, units, .. } = take(&mut self.wave);
         let mut collected = 0;
         for ((object, units), is_removed) in objects.iter().zip(units).zip(removed) {
             if is_removed {
                 collected += u64::from(object.notes.is_none());
-                self.budget.reward(units);
             } else {
+                // Garbage that stays does not pay for scans.
+                self.budget.reward(-units);
                 removals.retry_later(object);
             }
         }
