@@ -3,6 +3,7 @@
 use super::cluster::{put, written};
 use super::virtual_time::{START_MS, VirtualRing};
 use annulus_node::storage::{Engine, ScanRange, Space};
+use annulus_redis::collections::PageKey;
 use dynamo::object::{Object, Payload};
 use futures::future::join_all;
 use futures::{FutureExt, StreamExt};
@@ -135,9 +136,23 @@ async fn pages_of_flushed_hashes_are_removed_within_seconds() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_slot_with_more_deleted_collections_than_fit_the_queue_is_swept() {
+    let mut ring = VirtualRing::new();
+    let pages = (1..=17_000).map(|tree| PageKey { slot: 1, tree, number: 1 }.stored());
+    ring.plant(pages, &written(&Object::default(), 1, START_MS - 100_000, b"page"));
+    ring.start().await;
+    sleep(15 * SECOND).await;
+    assert_eq!(ring.stored(), 0);
+    ring.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn keys_expire_while_a_node_is_down_and_tombstones_pile_up() {
     let mut ring = VirtualRing::new();
-    ring.plant(BACKLOG, &put(&Object::default(), 1, START_MS - 100_000, None, Payload::Tombstone));
+    ring.plant(
+        names("planted", BACKLOG),
+        &put(&Object::default(), 1, START_MS - 100_000, None, Payload::Tombstone),
+    );
     ring.isolated.send_replace(Some(2));
     ring.start().await;
     let (mut client, keys) = (ring.client(0).await, names("expiring", 300));
@@ -155,7 +170,7 @@ async fn keys_expire_while_a_node_is_down_and_tombstones_pile_up() {
     sleep(20 * SECOND).await;
     assert_eq!(dbsize(&mut client).await, 2);
     assert_eq!(received(&mut subscriber).await, [""; 0]);
-    // Without anti-entropy, the node that was down still lacks the keys that expired.
+    // Expired keys that the third node has missed stay until anti-entropy, which does not run here, brings them to it.
     assert!(ring.stored() <= keys.len() + 1, "{} objects are left", ring.stored());
     ring.stop().await;
 }
@@ -164,7 +179,7 @@ async fn keys_expire_while_a_node_is_down_and_tombstones_pile_up() {
 async fn moves_are_finished_while_a_node_is_down_and_flushed_keys_pile_up() {
     const JOBS: usize = 100;
     let mut ring = VirtualRing::new();
-    ring.plant(BACKLOG, &written(&Object::default(), 1, START_MS - 100_000, b"value"));
+    ring.plant(names("planted", BACKLOG), &written(&Object::default(), 1, START_MS - 100_000, b"value"));
     ring.start().await;
     let (mut client, queues, taken) = (ring.client(0).await, names("queue", JOBS), names("taken", JOBS));
     let workers = join_all((0..JOBS).map(|_| ring.client(2))).await;

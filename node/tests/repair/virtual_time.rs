@@ -8,7 +8,6 @@ use annulus_node::node::{self, Identity, Listeners, Resources};
 use annulus_node::replica::storage_key;
 use annulus_node::storage::{ActorIds, Change, Committer, Engine, MemoryEngine, Space};
 use annulus_proto::v1::SignedRing;
-use bytes::Bytes;
 use dynamo::moves::{self, DesiredRing, Wanted};
 use dynamo::object::Object;
 use dynamo::ring::{RingView, to_json};
@@ -71,14 +70,15 @@ impl VirtualRing {
         }
     }
 
-    /// Stores `count` keys with this object on every node, before the nodes start.
-    pub fn plant(&self, count: usize, object: &Object) {
+    /// Stores this object under each key on every node, before the nodes start.
+    pub fn plant(&self, keys: impl IntoIterator<Item = impl AsRef<[u8]>>, object: &Object) {
         let value = object.encode();
-        let put = |number| {
-            let key = Bytes::from(format!("planted:{number}"));
-            Change::Put { space: Space::Data, key: storage_key(self.view.token(&key), &key), value: value.clone() }
+        let put = |key: &[u8]| Change::Put {
+            space: Space::Data,
+            key: storage_key(self.view.token(key), key),
+            value: value.clone(),
         };
-        let changes: Vec<Change> = (0..count).map(put).collect();
+        let changes: Vec<Change> = keys.into_iter().map(|key| put(key.as_ref())).collect();
         self.engines.iter().for_each(|engine| engine.commit(&changes).unwrap());
     }
 
