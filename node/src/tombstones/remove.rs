@@ -19,7 +19,9 @@ use dynamo::token::slot;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::mem::take;
+use std::time::Duration;
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 /// Maximum number of objects that are removed concurrently, and bytes of their keys. A collection spends most of its time in grace
 /// periods, which concurrent collections share.
@@ -27,6 +29,9 @@ const WAVE_OBJECTS_MAX: usize = 16 * OBJECTS_MAX;
 const WAVE_KEY_BYTES_MAX: usize = 2 << 20;
 /// Maximum cost of scanning them, so that large values are freed soon after they are found: about 128 MiB.
 const WAVE_UNITS_MAX: i64 = 65_536;
+/// Waves are sized to take about this long. Every replica reads each object three times, so on a slow disk or a busy CPU the largest
+/// wave would stall the replicas and time out, and all its work would be repeated.
+const WAVE_DURATION: Duration = Duration::from_secs(4);
 /// Maximum memory for objects that wait for removal, and the memory for each besides its key.
 const QUEUE_BYTES_MAX: usize = 8 << 20;
 const QUEUED_OVERHEAD_BYTES: usize = 160;
@@ -88,6 +93,8 @@ pub(super) struct Remover<'a> {
     /// The objects that this round has taken from the queue.
     queued: BTreeMap<Bytes, DeadObject>,
     wave: Wave,
+    /// The number of objects at which a wave is full.
+    wave_objects: usize,
     started_ms: u64,
     /// For each slot, the time until which deletions have had their events.
     deletions_announced_ms: BTreeMap<u16, u64>,
@@ -104,11 +111,23 @@ struct Wave {
 }
 
 impl Wave {
-    fn is_full(&self) -> bool {
-        self.objects.len() >= WAVE_OBJECTS_MAX
+    fn is_full(&self, objects_max: usize) -> bool {
+        self.objects.len() >= objects_max
             || self.key_bytes >= WAVE_KEY_BYTES_MAX
             || self.total_units >= WAVE_UNITS_MAX
     }
+}
+
+/// The size of the next wave, after one of `objects` objects took a time, or failed (`None`).
+fn next_wave_objects(current: usize, objects: usize, took: Option<Duration>) -> usize {
+    let next = match took {
+        Some(took) if took < WAVE_DURATION / 2 => current.max(2 * objects),
+        Some(took) if took < WAVE_DURATION * 2 => current,
+        // A small wave is slow when it waits for those of other nodes.
+        Some(_) if objects < OBJECTS_MAX => current,
+        _ => current / 2,
+    };
+    next.clamp(OBJECTS_MAX, WAVE_OBJECTS_MAX)
 }
 
 /// Why a round ended early.
@@ -128,6 +147,7 @@ impl<'a> Remover<'a> {
             budget,
             queued: BTreeMap::new(),
             wave,
+            wave_objects: 2 * OBJECTS_MAX,
             started_ms,
             deletions_announced_ms: BTreeMap::new(),
         }
@@ -278,7 +298,7 @@ impl<'a> Remover<'a> {
         self.wave.total_units += units;
         self.wave.objects.push(object);
         self.wave.units.push(units);
-        if self.wave.is_full() { self.remove_wave(installed).await } else { Ok(()) }
+        if self.wave.is_full(self.wave_objects) { self.remove_wave(installed).await } else { Ok(()) }
     }
 
     /// Removes the objects of the wave from all replicas. After an error they are still in the wave.
@@ -288,7 +308,11 @@ impl<'a> Remover<'a> {
             return Ok(());
         }
         // Handing objects over saves messages but takes seconds, and more garbage waits behind a full wave.
-        let removed = leader.remove(installed, &self.wave.objects, !self.wave.is_full()).await?;
+        let (may_wait, started) = (!self.wave.is_full(self.wave_objects), Instant::now());
+        let removed = leader.remove(installed, &self.wave.objects, may_wait).await;
+        let took = removed.is_ok().then(|| started.elapsed());
+        self.wave_objects = next_wave_objects(self.wave_objects, self.wave.objects.len(), took);
+        let removed = removed?;
         let Wave { objects, units, .. } = take(&mut self.wave);
         let mut collected = 0;
         for ((object, units), is_removed) in objects.iter().zip(units).zip(removed) {
@@ -304,5 +328,21 @@ impl<'a> Remover<'a> {
         view.collected += collected;
         view.blocked_by = None;
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn waves_grow_while_they_are_fast_and_shrink_when_they_are_slow_or_fail() {
+        let next = |current, objects, seconds: Option<u64>| {
+            next_wave_objects(current, objects, seconds.map(Duration::from_secs))
+        };
+        assert_eq!([1, 4, 9].map(|seconds| next(4096, 4096, Some(seconds))), [8192, 4096, 2048]);
+        assert_eq!([1, 9].map(|seconds| next(4096, 10, Some(seconds))), [4096; 2], "a small wave shows nothing");
+        assert_eq!([next(4096, 4096, None), next(OBJECTS_MAX, 10, None)], [2048, OBJECTS_MAX]);
+        assert_eq!(next(WAVE_OBJECTS_MAX, WAVE_OBJECTS_MAX, Some(0)), WAVE_OBJECTS_MAX);
     }
 }
