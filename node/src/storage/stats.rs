@@ -57,7 +57,7 @@ impl Collector for StorageStats {
             ("annulus_commits", "Batches made durable", &self.commits),
             ("annulus_committed_changes", "Changes made durable", &self.changes),
             ("annulus_committed_bytes", "Bytes of keys and values made durable", &self.bytes),
-            ("annulus_commits_refused", "Batches refused because the disk is full", &self.refused),
+            ("annulus_commits_refused", "Writes and batches refused because the disk is full", &self.refused),
             ("annulus_commits_failed", "Batches that failed, but for full disks", &self.failed),
             ("annulus_commit_duration_seconds", duration, &self.commit_seconds),
             ("annulus_commit_changes", "Changes in a batch", &self.batch_changes),

@@ -260,7 +260,9 @@ impl Shared {
         if let Some(error) = self.broken.get() {
             return Err(error.clone());
         }
-        self.guard.admit(purpose)
+        self.guard.admit(purpose).inspect_err(|_| {
+            self.stats.refused.inc();
+        })
     }
 
     /// A write larger than the whole queue has it for itself.

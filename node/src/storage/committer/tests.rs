@@ -224,6 +224,7 @@ async fn a_full_disk_refuses_data_lets_upkeep_through_and_recovers_by_itself() {
     disk(999);
     assert!(matches!(committer.reserve(1).await.err(), Some(StorageError::DiskFull { bytes_free: 999, .. })));
     assert!(committer.is_disk_full() && !committer.is_broken());
+    assert_eq!(committer.stats().refused.get(), 2, "the alert for a full disk depends on this count");
     assert_eq!(engine.get(Space::Data, b"a").unwrap().unwrap(), "1", "reads go on");
     let remove = || Change::Remove { space: Space::Data, key: Bytes::from_static(b"a") };
     let upkeep = committer.reserve_control().await;
