@@ -128,6 +128,12 @@ impl<T: Ord + Clone> Line<T> {
         self.waiting.is_empty()
     }
 
+    /// Whether no client waits.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.waiting.is_empty()
+    }
+
     /// Whether it may be somebody's turn.
     #[must_use]
     pub fn has_called(&self) -> bool {
