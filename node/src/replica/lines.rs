@@ -9,6 +9,7 @@ use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
+use tokio::time::{Instant, timeout_at};
 use uuid::Uuid;
 
 /// How long a program over several slots has one to itself.
@@ -28,6 +29,8 @@ pub struct Lines {
     /// Those in which there may be something for the first client.
     changed: Mutex<BTreeSet<Awaited>>,
     more: Notify,
+    /// When to check for clients that have disappeared or have not used their turn. Activity never postpones it. `None`: there is no queue.
+    sweep_at: Mutex<Option<Instant>>,
     /// A client that was called has come, or does not wait any more.
     come: Notify,
     /// Clients of this node that wait, by number.
@@ -40,21 +43,29 @@ impl Lines {
         let mut lines = self.lines.lock();
         for awaited in awaited {
             let new = || if awaited.is_turn() { Line::with_turns_of(PROGRAM_TURN_MS) } else { Line::default() };
-            lines.entry(awaited.clone()).or_insert_with(new).enter(since_ms, client, now_ms);
+            // A slice would retain the whole buffer of the request.
+            let (key, what) = (Bytes::copy_from_slice(&awaited.key), Bytes::copy_from_slice(&awaited.what));
+            lines.entry(Awaited { key, what }).or_insert_with(new).enter(since_ms, client, now_ms);
         }
-        self.is_any.store(true, Ordering::SeqCst);
+        self.is_any.store(!lines.is_empty(), Ordering::SeqCst);
         drop(lines);
+        self.sweep_within(LASTS_MS);
         // Something may have come before the client did.
         self.changed(awaited.iter().map(|awaited| &awaited.key));
     }
 
-    /// A client waits no more.
+    /// Removes a client from its queues, and the queues that are then empty.
     pub fn leave(&self, awaited: &[Awaited], since_ms: u64, client: Client) {
+        let mut lines = self.lines.lock();
         for awaited in awaited {
-            if let Some(line) = self.lines.lock().get_mut(awaited) {
-                line.leave(since_ms, client);
+            let Some(line) = lines.get_mut(awaited) else { continue };
+            line.leave(since_ms, client);
+            if line.is_empty() {
+                lines.remove(awaited);
             }
         }
+        self.is_any.store(!lines.is_empty(), Ordering::SeqCst);
+        drop(lines);
         self.come.notify_waiters();
         self.changed(awaited.iter().map(|awaited| &awaited.key));
     }
@@ -71,49 +82,58 @@ impl Lines {
                 lines.range(first..).map(|(awaited, _)| awaited).take_while(|awaited| awaited.key == *key);
             changed.extend(of_key.cloned());
         }
+        let is_any_changed = !changed.is_empty();
         drop((lines, changed));
-        self.more.notify_one();
+        if is_any_changed {
+            self.more.notify_one();
+        }
     }
 
-    /// Waits until someone may have to be called, and returns for what.
+    /// Waits until a client may have to be woken, and returns the queues concerned.
     pub async fn next(&self, now_ms: impl Fn() -> u64) -> Vec<Awaited> {
         loop {
-            let changed = std::mem::take(&mut *self.changed.lock());
-            if !changed.is_empty() {
-                return changed.into_iter().collect();
+            let mut due = std::mem::take(&mut *self.changed.lock());
+            if self.sweep_at.lock().take_if(|at| *at <= Instant::now()).is_some() {
+                due.extend(self.sweep(now_ms()));
             }
-            let pause = self.pause();
-            if tokio::time::timeout(pause, self.more.notified()).await.is_err() {
-                let due = self.due(now_ms());
-                if !due.is_empty() {
-                    return due;
-                }
+            if !due.is_empty() {
+                return due.into_iter().collect();
+            }
+            let sweep_at = *self.sweep_at.lock();
+            match sweep_at {
+                Some(at) => drop(timeout_at(at, self.more.notified()).await),
+                None => self.more.notified().await,
             }
         }
     }
 
-    /// How long until a client that was called has had enough time, or may have left without a word.
-    fn pause(&self) -> Duration {
-        let lines = self.lines.lock();
-        match lines.values().any(Line::has_called) {
-            _ if lines.is_empty() => Duration::MAX,
-            true => Duration::from_millis(TURN_MS),
-            false => Duration::from_millis(LASTS_MS),
-        }
+    /// Schedules a sweep, unless an earlier one is scheduled.
+    fn sweep_within(&self, delay_ms: u64) {
+        let at = Instant::now() + Duration::from_millis(delay_ms);
+        let mut sweep_at = self.sweep_at.lock();
+        *sweep_at = Some(sweep_at.map_or(at, |earlier| earlier.min(at)));
     }
 
-    /// Forgets clients that have left, and returns for what a client was called.
-    fn due(&self, now_ms: u64) -> Vec<Awaited> {
+    /// Removes clients that have disappeared, and returns the queues in which a client was woken.
+    fn sweep(&self, now_ms: u64) -> Vec<Awaited> {
         let mut lines = self.lines.lock();
         let due = lines.iter().filter(|(_, line)| line.has_called()).map(|(awaited, _)| awaited.clone()).collect();
         lines.retain(|_, line| !line.is_empty_at(now_ms));
         self.is_any.store(!lines.is_empty(), Ordering::SeqCst);
+        if !lines.is_empty() {
+            self.sweep_within(if lines.values().any(Line::has_called) { TURN_MS } else { LASTS_MS });
+        }
         due
     }
 
-    /// Whom to call now that there are so many things in a key; `held`: hash of what it holds.
+    /// Returns the clients to wake now that a key has `things` items. `held`: hash of its value.
     pub fn call(&self, awaited: &Awaited, things: usize, held: u64, now_ms: u64) -> Vec<Client> {
-        self.lines.lock().get_mut(awaited).map_or_else(Vec::new, |line| line.call(things, held, now_ms))
+        let called =
+            self.lines.lock().get_mut(awaited).map_or_else(Vec::new, |line| line.call(things, held, now_ms));
+        if !called.is_empty() {
+            self.sweep_within(TURN_MS);
+        }
+        called
     }
 
     /// Returns once those have come who were called before a client that comes to take something from some keys, or have had their time.
@@ -175,5 +195,75 @@ impl Lines {
         if let Some(client) = self.called.lock().remove(&number) {
             let _ = client.send(());
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::time::sleep;
+
+    fn awaited(key: &str) -> [Awaited; 1] {
+        [Awaited { key: Bytes::from(key.to_owned()), what: Bytes::new() }]
+    }
+
+    fn client(number: u64) -> Client {
+        (Uuid::nil(), number)
+    }
+
+    /// Runs the queues as a node does while the key `busy` changes every 50 ms. Only the key `full` has an item. Returns the clients that were
+    /// woken.
+    async fn run_while_busy(lines: &Lines, duration_ms: u64) -> Vec<Client> {
+        let (start, mut woken) = (Instant::now(), Vec::new());
+        let now_ms = || u64::try_from(start.elapsed().as_millis()).unwrap();
+        let wake = async {
+            loop {
+                for awaited in lines.next(now_ms).await {
+                    woken.extend(lines.call(&awaited, usize::from(awaited.key == "full"), 1, now_ms()));
+                }
+            }
+        };
+        let write = async {
+            while now_ms() < duration_ms {
+                lines.changed([&Bytes::from("busy")]);
+                sleep(Duration::from_millis(50)).await;
+            }
+        };
+        tokio::select! { biased; () = write => {}, () = wake => {} }
+        woken
+    }
+
+    #[test]
+    fn a_queue_is_removed_when_its_last_client_leaves() {
+        let lines = Lines::default();
+        lines.enter(&awaited("reply"), 0, client(1), 0);
+        lines.enter(&awaited("reply"), 0, client(2), 0);
+        lines.leave(&awaited("reply"), 0, client(1));
+        assert_eq!(lines.lines.lock().len(), 1);
+        lines.leave(&awaited("reply"), 0, client(2));
+        assert!(lines.lines.lock().is_empty() && !lines.is_any.load(Ordering::SeqCst));
+    }
+
+    #[test]
+    fn a_queue_does_not_retain_the_buffer_of_its_request() {
+        let (lines, read) = (Lines::default(), Bytes::from(b"key and the rest of the buffer".to_vec()));
+        lines.enter(&[Awaited { key: read.slice(..3), what: read.slice(4..7) }], 0, client(1), 0);
+        assert!(read.is_unique());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn abandoned_queues_are_removed_on_a_busy_node() {
+        let lines = Lines::default();
+        lines.enter(&awaited("reply"), 0, client(1), 0);
+        run_while_busy(&lines, 2 * LASTS_MS + 100).await;
+        assert!(lines.lines.lock().is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_next_client_is_woken_on_a_busy_node_if_the_first_is_gone() {
+        let lines = Lines::default();
+        lines.enter(&awaited("full"), 0, client(1), 0);
+        lines.enter(&awaited("full"), 1, client(2), 0);
+        assert_eq!(run_while_busy(&lines, 3 * TURN_MS).await, [client(1), client(2)]);
     }
 }
