@@ -42,6 +42,15 @@ rules:
   - apiGroups: [""]
     resources: [secrets]
     verbs: [get, create, update]
+  # The operator deletes none of these. It changes their ownerReferences, for which the admission plugin
+  # OwnerReferencesPermissionEnforcement (on by default in OpenShift) requires delete: volume claims become owners of the
+  # user's Secret, and orphaned objects are adopted.
+  - apiGroups: [""]
+    resources: [secrets, configmaps, services]
+    verbs: [delete]
+  - apiGroups: [policy]
+    resources: [poddisruptionbudgets]
+    verbs: [delete]
   # The certificate that clients are shown, where the spec names an issuer.
   - apiGroups: [cert-manager.io]
     resources: [certificates]

@@ -1,4 +1,5 @@
-//! An API server that keeps what it is sent, and notes what it is asked for.
+//! An API server that stores what it is sent and records the permissions that requests need. It enforces the admission plugin
+//! `OwnerReferencesPermissionEnforcement` against the chart's role, as OpenShift does.
 
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::BodyExt;
@@ -10,6 +11,8 @@ use std::sync::{Arc, Mutex};
 
 /// UID of the cluster `demo`.
 pub const UID: &str = "0b7b2b4e-6d3f-4f0a-9f57-0d8a5b0c1d2e";
+
+const CHART: &str = include_str!("../../../charts/annulus/templates/rbac.yaml");
 
 /// Kinds that are listed where there is none of them.
 const LISTS: [&str; 12] = [
@@ -53,7 +56,8 @@ impl ApiServer {
                     // Nothing ever happens.
                     std::future::pending::<()>().await;
                 }
-                Ok::<_, std::convert::Infallible>(server.answer(&head.method, head.uri.path(), &body))
+                let answer = || server.answer(&head.method, head.uri.path(), &body);
+                Ok::<_, std::convert::Infallible>(server.admit(&head, &body).unwrap_or_else(answer))
             }
         });
         Client::new(service, "default")
@@ -74,6 +78,34 @@ impl ApiServer {
         }
         state.asked.insert((resource, verb));
         verb
+    }
+
+    /// Applies the admission plugin to a write, and returns the refusal, if any. Changing the owners of an existing object needs `delete`
+    /// on the object. A new `blockOwnerDeletion` needs `update` on the owner's finalizers.
+    fn admit(&self, request: &http::request::Parts, body: &[u8]) -> Option<Response<Body>> {
+        let object: Value = serde_json::from_slice(body).ok().filter(|_| request.method != Method::DELETE)?;
+        let mut state = self.0.lock().unwrap();
+        let owners = |object: &Value| object["metadata"]["ownerReferences"].as_array().cloned();
+        let before = state.objects.get(request.uri.path()).filter(|_| request.method != Method::POST);
+        let before = before.map(|before| owners(before).unwrap_or_default());
+        // A patch without owners does not change them.
+        let after = owners(&object).or_else(|| (request.method == Method::PUT).then(Vec::new))?;
+        let mut needed = BTreeSet::new();
+        if before.as_ref().is_some_and(|before| *before != after) {
+            needed.insert((right(&request.method, &request.uri).0, "delete"));
+        }
+        let is_new = |owner: &&Value| before.iter().flatten().all(|known| known != *owner);
+        for owner in after.iter().filter(is_new).filter(|owner| owner["blockOwnerDeletion"] == true) {
+            let (api, kind) = (owner["apiVersion"].as_str().unwrap(), owner["kind"].as_str().unwrap());
+            let group = api.rfind('/').map_or("", |slash| &api[..=slash]);
+            needed.insert((format!("{group}{}s/finalizers", kind.to_lowercase()), "update"));
+        }
+        state.asked.extend(needed.clone());
+        let message = format!("cannot set an ownerRef without {:?}", needed.difference(&granted()).next()?);
+        let refusal =
+            json!({"kind": "Status", "status": "Failure", "code": 403, "reason": "Forbidden", "message": message});
+        let body = Body::from(refusal.to_string().into_bytes());
+        Some(Response::builder().status(StatusCode::FORBIDDEN).body(body).unwrap())
     }
 
     fn answer(&self, method: &Method, path: &str, body: &[u8]) -> Response<Body> {
@@ -142,6 +174,29 @@ impl ApiServer {
     pub fn rights_used(&self) -> BTreeSet<(String, &'static str)> {
         self.0.lock().unwrap().asked.clone()
     }
+}
+
+/// Rights by resource and verb, of the roles that are about clusters.
+pub fn granted() -> BTreeSet<(String, &'static str)> {
+    let (of_clusters, _) = CHART.split_once("}}-lease").unwrap();
+    let mut granted = BTreeSet::new();
+    let (mut group, mut resources) = ("", Vec::new());
+    for line in of_clusters.lines() {
+        let Some((key, list)) = line.trim().trim_start_matches("- ").split_once(": [") else { continue };
+        let list = list.trim_end_matches(']').split(", ").map(|word| word.trim_matches('"'));
+        match key {
+            "apiGroups" => group = list.last().unwrap(),
+            "resources" => resources = list.collect(),
+            "verbs" => {
+                for verb in list {
+                    let prefix = if group.is_empty() { String::new() } else { format!("{group}/") };
+                    granted.extend(resources.iter().map(|resource| (format!("{prefix}{resource}"), verb)));
+                }
+            }
+            _ => {}
+        }
+    }
+    granted
 }
 
 /// The right that a request needs: `group/resource` or `resource`, and the verb.

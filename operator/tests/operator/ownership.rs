@@ -311,6 +311,19 @@ async fn the_user_is_made_once_and_anew_when_it_is_gone() {
     assert_ne!(password(), first);
 }
 
+/// The Secret is created before the volume claims, so adding them as owners is an update, which OpenShift checks.
+#[tokio::test]
+async fn volumes_become_owners_of_the_existing_user_secret() {
+    let server = ApiServer::default();
+    round(&server).await.unwrap();
+    let labels = json!({"annulus.dev/cluster": "demo", "annulus.dev/cluster-uid": UID});
+    let claim = json!({"metadata": {"name": "data-demo-0", "uid": "volume", "labels": labels}, "status": {"phase": "Bound"}});
+    server.insert(CLAIMS, json!({"kind": "List", "apiVersion": "v1", "metadata": {}, "items": [claim]}));
+    server.remove("/apis/apps/v1/namespaces/default/statefulsets/demo");
+    round(&server).await.unwrap();
+    assert_eq!(server.get(USER)["metadata"]["ownerReferences"][1]["uid"], "volume");
+}
+
 #[tokio::test]
 async fn the_user_stays_as_long_as_the_volumes() {
     let server = ApiServer::default();

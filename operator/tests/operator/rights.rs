@@ -1,7 +1,7 @@
 //! The chart grants what the operator uses, and no more: everything that it can do is done once, against an API server that
 //! notes the right that each request needs.
 
-use crate::fake_api::{ApiServer, UID, owner};
+use crate::fake_api::{ApiServer, UID, granted, owner};
 use crate::world::World;
 use annulus_operator::apply::ActionExecutor;
 use annulus_operator::build::{Defaults, build};
@@ -20,7 +20,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-const CHART: &str = include_str!("../../../charts/annulus/templates/rbac.yaml");
 const CLUSTERS: &str = "/apis/annulus.dev/v1alpha1";
 /// Time for an operator to do what it should not.
 const RUN_MIN: Duration = Duration::from_secs(2);
@@ -36,29 +35,6 @@ fn cluster(spec: Value) -> KeyValueCluster {
 
 fn defaults() -> Defaults {
     Defaults { node_image: Some("node:1".to_owned()), operator_namespace: "default".to_owned(), user: Some(65532) }
-}
-
-/// Rights by resource and verb, of the roles that are about clusters.
-fn granted() -> BTreeSet<(String, &'static str)> {
-    let (of_clusters, _) = CHART.split_once("}}-lease").unwrap();
-    let mut granted = BTreeSet::new();
-    let (mut group, mut resources) = ("", Vec::new());
-    for line in of_clusters.lines() {
-        let Some((key, list)) = line.trim().trim_start_matches("- ").split_once(": [") else { continue };
-        let list = list.trim_end_matches(']').split(", ").map(|word| word.trim_matches('"'));
-        match key {
-            "apiGroups" => group = list.last().unwrap(),
-            "resources" => resources = list.collect(),
-            "verbs" => {
-                for verb in list {
-                    let prefix = if group.is_empty() { String::new() } else { format!("{group}/") };
-                    granted.extend(resources.iter().map(|resource| (format!("{prefix}{resource}"), verb)));
-                }
-            }
-            _ => {}
-        }
-    }
-    granted
 }
 
 /// Has the server know a cluster.
@@ -203,6 +179,24 @@ fn pods_in_trouble(server: &ApiServer) {
     server.insert("/api/v1/namespaces/default/persistentvolumeclaims", list(claims));
 }
 
+/// Objects that a cluster has left when it was deleted with `--cascade=orphan` get a new owner.
+async fn adopt(server: &ApiServer) {
+    let labels = json!({"annulus.dev/cluster": "demo", "app.kubernetes.io/managed-by": "annulus-operator"});
+    for (kind, name) in [
+        ("/api/v1/namespaces/default/secrets", "demo-user"),
+        ("/api/v1/namespaces/default/services", "demo"),
+        ("/api/v1/namespaces/default/configmaps", "demo-ring"),
+        ("/apis/policy/v1/namespaces/default/poddisruptionbudgets", "demo"),
+    ] {
+        let metadata = json!({"name": name, "uid": "left", "resourceVersion": "7", "labels": labels});
+        server.insert(&format!("{kind}/{name}"), json!({"metadata": metadata}));
+    }
+    let mut world = World::new(3, 1);
+    world.settle();
+    act(server, json!({}), Action::ApplyObjects { replicas: 3, proven: BTreeSet::new() }).await;
+    act(server, json!({}), Action::CreateRing(Box::new(world.ring().unwrap().clone()))).await;
+}
+
 #[tokio::test]
 async fn rights_granted_are_rights_used() {
     let server = ApiServer::default();
@@ -239,8 +233,10 @@ async fn rights_granted_are_rights_used() {
     unclaimed(&server.client(), &cluster(json!({}))).await.unwrap();
     tell(&server).await;
     back_up(&server).await;
+    let orphans = ApiServer::default();
+    adopt(&orphans).await;
 
-    let (granted, used) = (granted(), server.rights_used());
+    let (granted, used) = (granted(), &server.rights_used() | &orphans.rights_used());
     let missing: Vec<_> = used.difference(&granted).collect();
     let needless: Vec<_> = granted.difference(&used).collect();
     assert!(missing.is_empty() && needless.is_empty(), "missing: {missing:?}\nneedless: {needless:?}");

@@ -25,6 +25,7 @@ etcd_answers() { in_netns bash -c 'exec 3<>/dev/tcp/127.0.0.1/2379'; }
 
 # --kubelet-preferred-address-types: node names are in no DNS, so logs and exec
 # must go by address. MutatingAdmissionPolicy is on by default only from 1.36 on.
+# OpenShift enables OwnerReferencesPermissionEnforcement by default.
 start_api_server() {
   spawn kube-apiserver control-plane "$bin/kube-apiserver" \
     --etcd-servers=http://127.0.0.1:2379 \
@@ -36,7 +37,8 @@ start_api_server() {
     --service-account-signing-key-file="$run/pki/service-accounts.key" \
     --service-cluster-ip-range="$service_network" \
     --feature-gates=MutatingAdmissionPolicy=true --runtime-config=admissionregistration.k8s.io/v1beta1=true \
-    --authorization-mode=Node,RBAC --enable-admission-plugins=NodeRestriction --allow-privileged=true \
+    --authorization-mode=Node,RBAC --allow-privileged=true \
+    --enable-admission-plugins=NodeRestriction,OwnerReferencesPermissionEnforcement \
     --kubelet-preferred-address-types=InternalIP \
     --kubelet-client-certificate="$run/pki/apiserver-to-kubelet.crt" \
     --kubelet-client-key="$run/pki/apiserver-to-kubelet.key"
