@@ -99,7 +99,9 @@ impl Acl {
     #[must_use]
     pub fn given(&self) -> GivenReport {
         self.users();
-        self.given.as_ref().map(GivenUsers::report).unwrap_or_default()
+        let (Some((_, loaded)), Some(given)) = (&self.file, &self.given) else { return GivenReport::default() };
+        let own = loaded.lock().users.clone();
+        given.report(&own)
     }
 
     /// Whether there is a file.

@@ -102,7 +102,7 @@ pub(crate) fn parse(text: &str) -> Result<Users, AclError> {
 }
 
 /// A rule as errors may quote it: without the `>` before it, a password looks like a rule.
-fn without_password(rule: &str) -> String {
+pub(super) fn without_password(rule: &str) -> String {
     match rule.chars().next() {
         Some('+' | '-' | '~' | '%' | '&' | '(') => rule.to_owned(),
         Some(kind @ ('>' | '<' | '#' | '!')) => format!("{kind}…"),

@@ -1,11 +1,11 @@
-//! Users that the operator gives beside those of the ACL file: one for each `KeyValueUser`. They belong to several teams, so a line that
-//! cannot be used concerns only its user.
+//! Users that the operator provides beside those of the ACL file: one for each `KeyValueUser`. They belong to several teams, so a bad line
+//! affects only its own user, and a changed file is loaded on a separate thread while logins use the previous users.
 
-use super::acl_file::{AclError, Users, parse};
-use super::user::{digits, hash};
+use super::acl_file::{Users, without_password};
+use super::user::{User, digits, hash};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 
@@ -13,12 +13,15 @@ use std::time::SystemTime;
 #[derive(Debug)]
 pub(super) struct GivenUsers {
     path: PathBuf,
-    loaded: Mutex<Loaded>,
+    loaded: Arc<Mutex<Loaded>>,
 }
 
 #[derive(Debug, Default)]
 struct Loaded {
+    /// Modification time of the file that was loaded.
     changed: Option<SystemTime>,
+    /// Whether a thread is loading the file. There is at most one.
+    is_loading: bool,
     given: Users,
     report: GivenReport,
     /// Users of the ACL file, and those with the given ones.
@@ -35,22 +38,35 @@ pub struct GivenReport {
 }
 
 impl GivenUsers {
-    /// From a file that may be missing. When it goes, its users stay.
+    /// Loads a file, which may be missing. If it is removed later, its users stay.
     pub(super) fn of(path: PathBuf) -> Self {
-        Self { path, loaded: Mutex::default() }
+        let loaded = Arc::new(Mutex::new(load(&path).unwrap_or_default()));
+        Self { path, loaded }
+    }
+
+    /// Starts loading the file if it has changed.
+    fn refresh(&self) {
+        let changed = modified(&self.path);
+        let mut loaded = self.loaded.lock();
+        if changed.is_none() || changed == loaded.changed || loaded.is_loading {
+            return;
+        }
+        let (path, shared) = (self.path.clone(), self.loaded.clone());
+        let reload = move || match load(&path) {
+            Some(new) => {
+                let previous = std::mem::replace(&mut *shared.lock(), new);
+                // Outside the lock: it may have thousands of users.
+                drop(previous);
+            }
+            None => shared.lock().is_loading = false,
+        };
+        loaded.is_loading = std::thread::Builder::new().name(String::from("users")).spawn(reload).is_ok();
     }
 
     /// The users of the ACL file, and the given ones as far as their names are free.
     pub(super) fn beside(&self, own: Arc<Users>) -> Arc<Users> {
-        let changed = std::fs::metadata(&self.path).and_then(|metadata| metadata.modified()).ok();
+        self.refresh();
         let mut loaded = self.loaded.lock();
-        if changed.is_some()
-            && changed != loaded.changed
-            && let Ok(text) = std::fs::read_to_string(&self.path)
-        {
-            *loaded = read(&text);
-            loaded.changed = changed;
-        }
         if let Some((known, all)) = &loaded.all
             && Arc::ptr_eq(known, &own)
         {
@@ -63,11 +79,10 @@ impl GivenUsers {
         all
     }
 
-    /// What was found when the file was last read.
-    pub(super) fn report(&self) -> GivenReport {
+    /// What was found when the file was last loaded. `own`: the users of the ACL file.
+    pub(super) fn report(&self, own: &Users) -> GivenReport {
         let loaded = self.loaded.lock();
-        let own = loaded.all.iter().flat_map(|(own, _)| own.keys());
-        let taken = own.filter(|name| loaded.given.contains_key(*name));
+        let taken = own.keys().filter(|name| loaded.given.contains_key(*name));
         let taken = taken.map(|name| (name.clone(), "the cluster's own users have one of this name".to_owned()));
         let mut report = loaded.report.clone();
         report.refused.extend(taken);
@@ -75,35 +90,46 @@ impl GivenUsers {
     }
 }
 
-/// Reads the file. To allow a command that is not known here allows nothing. A user with another rule that is not known has no rights: those
-/// from before may be more than the cluster lets it have now.
+fn modified(path: &Path) -> Option<SystemTime> {
+    std::fs::metadata(path).and_then(|metadata| metadata.modified()).ok()
+}
+
+/// `None`: the file cannot be read.
+fn load(path: &Path) -> Option<Loaded> {
+    // First the time, so that a change during the read is noticed.
+    let changed = modified(path);
+    Some(Loaded { changed, ..read(&std::fs::read_to_string(path).ok()?) })
+}
+
 fn read(text: &str) -> Loaded {
     let (mut given, mut refused) = (Users::new(), BTreeMap::new());
     for line in text.lines() {
-        let mut words: Vec<&str> = line.split_whitespace().collect();
-        let name = words.get(1).copied().unwrap_or_default();
-        loop {
-            let (why, may_do_without) = match parse(&words.join(" ")) {
-                Ok(users) => {
-                    given.extend(users);
-                    break;
-                }
-                Err(AclError::Rule { rule, .. }) => {
-                    let before = words.len();
-                    words.retain(|word| !word.starts_with('+') || *word != rule);
-                    (format!("they do not know the rule {rule}"), words.len() < before)
-                }
-                Err(error) => (error.to_string(), false),
-            };
-            tracing::warn!(user = name, why, "a KeyValueUser has fewer rights than it says");
+        let mut words = line.split_whitespace();
+        let (Some("user"), Some(name)) = (words.next(), words.next()) else { continue };
+        let (user, unknown) = parse_user(name, words);
+        given.extend(user.map(|user| (name.to_owned(), Arc::new(user))));
+        if let Some(rule) = unknown {
+            let why = format!("they do not know the rule {}", without_password(rule));
+            tracing::warn!(user = name, why, "a KeyValueUser has fewer permissions than its rules grant");
             refused.insert(name.to_owned(), why);
-            if !may_do_without {
-                break;
-            }
         }
     }
     let file = digits(&hash(text.as_bytes()));
     Loaded { given, report: GivenReport { file, refused }, ..Loaded::default() }
+}
+
+/// Applies rules in one pass, and returns the user and the last unknown rule. An unknown rule that allows a command is skipped. With any
+/// other unknown rule there is no user, because it may be a restriction.
+fn parse_user<'a>(name: &str, rules: impl Iterator<Item = &'a str>) -> (Option<User>, Option<&'a str>) {
+    let (mut user, mut unknown) = (User::without_rights(name.to_owned()), None);
+    for rule in rules {
+        match user.apply(rule) {
+            Some(()) => {}
+            None if rule.starts_with('+') => unknown = Some(rule),
+            None => return (None, Some(rule)),
+        }
+    }
+    (Some(user), unknown)
 }
 
 #[cfg(test)]

@@ -11,6 +11,7 @@ use crate::protocol::reply::Reply;
 use crate::protocol::unsupported;
 use bytes::Bytes;
 use sha2::{Digest, Sha256};
+use std::sync::LazyLock;
 
 /// SHA-256 of a password.
 pub(crate) type PasswordHash = [u8; 32];
@@ -37,6 +38,25 @@ pub struct User {
 
 /// The pattern of all keys, or channels.
 const ANY: Bytes = Bytes::from_static(b"*");
+
+/// A command by its index in the table, or one of its subcommands by its index among them.
+type CommandIndex = (usize, Option<usize>);
+
+/// The members of each of the [`CATEGORIES`]. Computed once: it takes milliseconds, and one user may name hundreds of categories.
+static CATEGORY_MEMBERS: LazyLock<Vec<Vec<CommandIndex>>> = LazyLock::new(|| {
+    let mut members = vec![Vec::new(); CATEGORIES.len()];
+    for spec in COMMANDS.iter() {
+        let subcommands = subcommands::all(spec.name).enumerate().map(|(index, name)| (Some(index), Some(name)));
+        for (index, name) in [(None, None)].into_iter().chain(subcommands) {
+            let own = categories(spec, name);
+            for (_, members) in CATEGORIES.iter().zip(&mut members).filter(|(category, _)| own.contains(category))
+            {
+                members.push((spec.index(), index));
+            }
+        }
+    }
+    members
+});
 
 /// What a user may do of one command.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -195,7 +215,7 @@ impl User {
         if what == "@all" {
             self.allow_all(allowed);
         } else if let Some(category) = what.strip_prefix('@') {
-            self.allow_category(CATEGORIES.into_iter().find(|known| *known == category)?, allowed);
+            self.allow_category(CATEGORIES.into_iter().position(|known| known == category)?, allowed);
         } else if let Some((command, subcommand)) = what.split_once('|') {
             let spec = Spec::find(command.as_bytes())?;
             let (place, _) = subcommands::find(spec.name, subcommand.as_bytes())?;
@@ -210,17 +230,19 @@ impl User {
         Some(())
     }
 
-    fn allow_category(&mut self, category: &'static str, allowed: bool) {
-        for (spec, permission) in COMMANDS.iter().zip(&mut self.commands) {
-            if categories(spec, None).contains(&category) {
-                permission.command = allowed;
-            }
-            for (subcommand, permission) in subcommands::all(spec.name).zip(&mut permission.subcommands) {
-                if categories(spec, Some(subcommand)).contains(&category) {
-                    *permission = allowed;
-                }
+    fn allow_category(&mut self, category: usize, allowed: bool) {
+        for &(command, subcommand) in &CATEGORY_MEMBERS[category] {
+            let permission = &mut self.commands[command];
+            match subcommand {
+                None => permission.command = allowed,
+                Some(subcommand) => permission.subcommands[subcommand] = allowed,
             }
         }
+    }
+
+    /// Whether it may publish or subscribe to a channel.
+    pub(crate) fn may_access_channel(&self, channel: &[u8]) -> bool {
+        self.channels.iter().any(|allowed| glob::matches(allowed, channel))
     }
 
     /// Whether it may know what this key holds.
@@ -278,11 +300,10 @@ impl User {
 
     /// Patterns to listen to have to be allowed as they are.
     fn may_use(&self, spec: &Spec, channel: &Bytes) -> bool {
-        let covers = |allowed: &Bytes| match spec.id {
-            Id::Psubscribe => allowed == channel || *allowed == ANY,
-            _ => glob::matches(allowed, channel),
-        };
-        self.channels.iter().any(covers)
+        match spec.id {
+            Id::Psubscribe => self.channels.iter().any(|allowed| allowed == channel || *allowed == ANY),
+            _ => self.may_access_channel(channel),
+        }
     }
 
     /// The user as ACL GETUSER tells it.

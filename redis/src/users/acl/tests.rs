@@ -311,3 +311,50 @@ async fn a_service_account_has_to_log_in_again_some_time() {
     assert_eq!(refused, LoginError::Token(TokenError::NoRights));
     assert_eq!(acl.authenticate(b"app", token, None).unwrap_err(), LoginError::Wrong);
 }
+
+/// An ACL with the user `app`, and the path of its given users.
+fn with_given_users(directory: &Path, given: &str) -> (Acl, PathBuf) {
+    let (own, path) = (directory.join("own.acl"), directory.join("users.acl"));
+    std::fs::write(&own, "user app on >secret allkeys +@all\n").unwrap();
+    std::fs::write(&path, given).unwrap();
+    std::fs::File::open(&path).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
+    let settings =
+        RedisSettings { acl_file: Some(own), given_users: Some(path.clone()), ..RedisSettings::default() };
+    (Acl::open(&settings), path)
+}
+
+/// Each pass over a user's rules that meets an unknown one logs a warning.
+#[test]
+fn unknown_rules_of_a_given_user_are_skipped_in_one_pass() {
+    let (directory, warnings) = (tempfile::tempdir().unwrap(), Arc::new(Log::default()));
+    let unknown: String = (0..446).map(|number| format!(" +x{number}")).collect();
+    let line = format!("user a.long on ~* +@read{unknown} +set >secret\n");
+    let user = tracing::subscriber::with_default(warnings.clone(), || {
+        with_given_users(directory.path(), &line).0.users()["a.long"].clone()
+    });
+    assert!(permits(&user, "get a") && permits(&user, "set a 1") && !permits(&user, "del a"));
+    assert_eq!(warnings.0.load(Relaxed), 1);
+}
+
+#[test]
+fn logins_do_not_wait_while_given_users_are_loaded() {
+    let directory = tempfile::tempdir().unwrap();
+    let (acl, path) = with_given_users(directory.path(), "user a.old on >secret\n");
+    let acl = Arc::new(acl);
+    assert_eq!(login(&acl, "a.old", "secret"), Ok(()));
+    // Reading a named pipe blocks until this test writes to it.
+    std::fs::remove_file(&path).unwrap();
+    assert!(std::process::Command::new("mkfifo").arg(&path).status().unwrap().success());
+    let (done, result) = std::sync::mpsc::channel();
+    let shared = acl.clone();
+    std::thread::spawn(move || done.send(["app", "a.old"].map(|name| login(&shared, name, "secret"))));
+    assert_eq!(result.recv_timeout(Duration::from_secs(30)), Ok([Ok(()), Ok(())]));
+    let mut pipe = std::fs::File::options().write(true).open(&path).unwrap();
+    std::fs::remove_file(&path).unwrap();
+    std::io::Write::write_all(&mut pipe, b"user a.new on >secret\n").unwrap();
+    drop(pipe);
+    while !acl.has_user(b"a.new") {
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    assert_eq!(login(&acl, "a.old", "secret"), Err(LoginError::Wrong));
+}
