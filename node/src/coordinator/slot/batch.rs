@@ -119,7 +119,10 @@ impl Coordinator {
         let (actor, mut objects) = (leader.actor(), std::mem::take(&mut *copies.objects.lock()));
         let objects: Vec<(Bytes, Object)> = written.iter().filter_map(|key| objects.remove_entry(key)).collect();
         let written = objects.iter().map(|(key, object)| (key.clone(), object.progress_of(actor))).collect();
-        let items = objects.into_iter().map(|(key, object)| Item { key, object: object.encode() }).collect();
+        // The leader retains the keys of its last batch, and a slice would retain the whole request with them.
+        let item =
+            |(key, object): (Bytes, Object)| Item { key: Bytes::copy_from_slice(&key), object: object.encode() };
+        let items = objects.into_iter().map(item).collect();
         batch.proposed = Some(Proposed { actor, written, replies, needs_more_than_quorum: replicas.is_some() });
         let decided = leader.decide(items, own_hashes, replicas.unwrap_or(0)).await;
         if let Err(BallotError::DiskFull { is_accepted: false, .. }) = decided {
