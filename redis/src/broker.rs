@@ -25,6 +25,8 @@ pub(crate) const FORGET: &[u8] = b"__redis__:invalidate";
 
 /// What a message takes in a mailbox besides its bytes.
 const MESSAGE_BYTES: usize = 64;
+/// An empty mailbox retains capacity for at most this many messages.
+const RETAINED_MESSAGES_MAX: usize = 64;
 
 /// A message to subscribers.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -96,7 +98,11 @@ impl Mailbox {
 
     /// The message that came first.
     pub fn take(&self) -> Option<Delivery> {
-        let delivery = self.messages.lock().pop_front()?;
+        let mut messages = self.messages.lock();
+        let delivery = messages.pop_front()?;
+        if messages.is_empty() {
+            messages.shrink_to(RETAINED_MESSAGES_MAX);
+        }
         self.bytes.fetch_sub(size(&delivery), SeqCst);
         Some(delivery)
     }
