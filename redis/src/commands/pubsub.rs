@@ -21,13 +21,17 @@ pub(crate) async fn publish(store: &dyn KeyValue, id: Id, arguments: &[Bytes]) -
 }
 
 /// `PUBSUB CHANNELS [pattern] | NUMSUB [channel …] | NUMPAT | SHARDCHANNELS [pattern] | SHARDNUMSUB [channel …]`: of all
-/// nodes together, but for clients that add up what each node says.
+/// nodes together, but for clients that add up what each node says. Channels that the user may not access are left out.
 pub(crate) async fn answer(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let subcommand = arguments[1].to_ascii_lowercase();
     let everything = Bytes::from_static(b"*");
     let sharded = subcommand.starts_with(b"shard");
     let subscription = if sharded { Subscription::ShardChannel } else { Subscription::Channel };
-    let subscribers = |subscription, names| store.inner.subscribers(subscription, names, store.scope.client);
+    let subscribers = async |subscription, names| {
+        let mut found = store.inner.subscribers(subscription, names, store.scope.client).await;
+        found.retain(|name, _| store.user.is_none_or(|user| user.may_access_channel(name)));
+        found
+    };
     match (subcommand.as_slice(), &arguments[2..]) {
         (b"channels" | b"shardchannels", pattern @ ([] | [_])) => {
             let pattern = pattern.first().unwrap_or(&everything).clone();

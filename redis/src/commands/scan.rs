@@ -3,7 +3,7 @@
 //! A cursor is a place on the ring: the number of the block of 2^11 tokens to go on with. It says all there is to say,
 //! so any node can go on with it, at any time, whatever became of the partitions since; and it is below 2^53, so
 //! clients that read numbers as floating point keep it whole. A page ends only between blocks. Every key that is there
-//! during the whole walk is returned at least once.
+//! during the whole walk is returned at least once, if the user may read it.
 
 use super::store::{OPERATIONS_MAX, Store, kind_name};
 use crate::database::Database;
@@ -12,6 +12,7 @@ use crate::protocol::error::CommandError;
 use crate::protocol::parse::integer;
 use crate::protocol::reply::Reply;
 use crate::store::{KeyValue, RequestError};
+use crate::users::user::User;
 use bytes::{BufMut, Bytes, BytesMut};
 use dynamo::object::Kind;
 use dynamo::ring::RingView;
@@ -47,7 +48,7 @@ pub(crate) async fn scan(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply
     let (mut next, mut count) = (Some(cursor), options.count);
     while let Some(from) = next {
         let page = walk(store.inner, database, &view, from, count, PARTITIONS_MAX).await?;
-        let here = page.live_keys(options.pattern, options.kind);
+        let here = page.live_keys(store.user, options.pattern, options.kind);
         looked_at += page.items.len();
         next = page.next;
         // Few, and not for want of keys: as many partitions were looked into as may be.
@@ -76,7 +77,7 @@ pub(crate) async fn matching(store: &Store<'_>, pattern: &Bytes) -> Result<Vec<B
     let (mut found, mut bytes, mut block) = (Vec::new(), 0, Some(0));
     while let Some(from) = block {
         let page = walk(store.inner, database, &view, from, COUNT_MAX, PARTITIONS_MAX).await?;
-        let keys = page.live_keys(Some(pattern), None);
+        let keys = page.live_keys(store.user, Some(pattern), None);
         bytes += keys.iter().map(Bytes::len).sum::<usize>();
         if bytes > bytes_max {
             return Err(CommandError::ReplyTooLarge { bytes_max });
@@ -102,15 +103,17 @@ pub(crate) async fn count(store: &Store<'_>) -> Result<usize, CommandError> {
 /// `RANDOMKEY`: the first key from a random place on, so keys after a long gap are likelier.
 pub(crate) async fn random_key(store: &Store<'_>) -> Result<Reply, CommandError> {
     let (view, database) = (store.ring().ok_or(RequestError::NoRing)?, Some(store.scope.database));
-    let start = rand::random_range(0..BLOCK_END);
+    let (start, mut count) = (rand::random_range(0..BLOCK_END), 1);
     // From there to the end, then from the beginning.
     for first in [start, 0] {
         let mut block = Some(first);
         while let Some(from) = block {
-            let page = walk(store.inner, database, &view, from, 1, PARTITIONS_MAX).await?;
-            if let Some(key) = page.live_keys(None, None).into_iter().next() {
+            let page = walk(store.inner, database, &view, from, count, PARTITIONS_MAX).await?;
+            if let Some(key) = page.live_keys(store.user, None, None).into_iter().next() {
                 return Ok(Reply::Bulk(key));
             }
+            // Most keys may be deleted, or belong to other users.
+            count = (count * 4).min(LOOKED_AT_MAX);
             block = page.next;
         }
     }
@@ -197,8 +200,13 @@ impl Page {
         self.items.iter().filter(|item| item.kind.is_some()).map(|item| &item.key)
     }
 
-    /// Those of its keys that can be read, match, and are of a type.
-    pub(crate) fn live_keys(&self, pattern: Option<&Bytes>, kind: Option<&Bytes>) -> Vec<Bytes> {
+    /// Its live keys that the user may read, that match the pattern and that have the type.
+    pub(crate) fn live_keys(
+        &self,
+        user: Option<&User>,
+        pattern: Option<&Bytes>,
+        kind: Option<&Bytes>,
+    ) -> Vec<Bytes> {
         let matching = |key: &Bytes| pattern.is_none_or(|pattern| glob::matches(pattern, key));
         let of_kind = |found: Option<Kind>| {
             found.is_some_and(|found| {
@@ -207,7 +215,7 @@ impl Page {
         };
         let live = self.items.iter().filter(|item| of_kind(item.kind));
         let keys = live.map(|item| Database::of_stored(&item.key).1);
-        keys.filter(matching).collect()
+        keys.filter(matching).filter(|key| user.is_none_or(|user| user.may_read(key))).collect()
     }
 }
 

@@ -47,7 +47,7 @@ pub(crate) async fn rename_if_free(
 /// `COPY source destination [DB database] [REPLACE]`
 pub(crate) async fn copy(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let (database, replace) = copy_options(store.scope, &arguments[3..])?;
-    let there = Store { inner: store.inner, scope: Scope { database, ..store.scope } };
+    let there = Store { scope: Scope { database, ..store.scope }, ..*store };
     let (source, destination) = (&arguments[1], &arguments[2]);
     if source == destination && database == store.scope.database {
         return Err(CommandError::Fixed("ERR source and destination objects are the same"));
@@ -63,7 +63,7 @@ pub(crate) async fn copy(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply
 /// `MOVE key database`
 pub(crate) async fn to_database(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let database = parse_database(&arguments[2])?;
-    let there = Store { inner: store.inner, scope: Scope { database, ..store.scope } };
+    let there = Store { scope: Scope { database, ..store.scope }, ..*store };
     if database == store.scope.database {
         return Err(CommandError::Fixed("ERR source and destination objects are the same"));
     }

@@ -44,9 +44,12 @@ async fn count(store: &Store<'_>, slot: u16) -> Result<usize, CommandError> {
 async fn keys(store: &Store<'_>, slot: u16, wanted: usize) -> Result<Reply, CommandError> {
     let bytes_max = store.limits().connection_reply_bytes_max;
     let (mut block, mut found, mut bytes) = (Some(first_block_of_slot(slot)), Vec::new(), 0);
+    let mut count = wanted.min(COUNT_MAX);
     while let Some(from) = block.filter(|_| found.len() < wanted) {
-        let page = page(store, slot, from, (wanted - found.len()).min(COUNT_MAX)).await?;
-        let keys = page.live_keys(None, None);
+        let page = page(store, slot, from, count).await?;
+        // Most keys may be deleted, or belong to other users.
+        count = (count * 4).min(COUNT_MAX);
+        let keys = page.live_keys(store.user, None, None);
         bytes += keys.iter().map(Bytes::len).sum::<usize>();
         if bytes > bytes_max {
             return Err(CommandError::ReplyTooLarge { bytes_max });

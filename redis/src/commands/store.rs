@@ -7,6 +7,7 @@ use crate::protocol::error::CommandError;
 use crate::protocol::parse::integer;
 use crate::protocol::reply::Protocol;
 use crate::store::{Causality, Consistency, KeyValue, RequestError, Write, Written};
+use crate::users::user::User;
 use bytes::Bytes;
 use dynamo::object::{
     Change, ExpiryCondition, Kind, Object, Outcome, Payload, Refusal, Visible, packed, stored_string,
@@ -27,6 +28,8 @@ pub(crate) struct Store<'a> {
     pub(crate) inner: &'a dyn KeyValue,
     /// What the connection has chosen.
     pub(crate) scope: Scope,
+    /// Listings of keys and channels are limited to those that this user may read. `None`: they are complete.
+    pub(crate) user: Option<&'a User>,
 }
 
 /// What a connection has chosen for its commands.
@@ -64,9 +67,14 @@ impl Deref for Store<'_> {
 }
 
 impl<'a> Store<'a> {
+    /// The store with a connection's choices, and with complete listings.
+    pub(crate) fn new(inner: &'a dyn KeyValue, scope: Scope) -> Self {
+        Self { inner, scope, user: None }
+    }
+
     /// A database, read and written as the cluster says.
     pub(crate) fn of(inner: &'a dyn KeyValue, database: Database) -> Self {
-        Self { inner, scope: Scope { database, ..Scope::default() } }
+        Self::new(inner, Scope { database, ..Scope::default() })
     }
 
     /// What a key is stored as.

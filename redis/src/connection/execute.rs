@@ -61,7 +61,7 @@ async fn run_without_blocking(server: &Server, commands: &mut [Command]) {
 /// The reply to a GET, if the store need not wait for anything. `None`: it has to be [run](run).
 pub(super) fn try_get(server: &Server, Command { spec, arguments, scope, .. }: &Command) -> Option<Reply> {
     let key = arguments.get(1).filter(|_| spec.id == Id::Get)?;
-    let found = Store { inner: &*server.store, scope: *scope }.try_read(key)?;
+    let found = Store::new(&*server.store, *scope).try_read(key)?;
     Some(string(&found).unwrap_or_else(Reply::from))
 }
 
@@ -71,7 +71,7 @@ fn string(found: &Found) -> Result<Reply, CommandError> {
 
 /// Reads strings.
 async fn get_all(server: &Server, commands: &mut [Command]) {
-    let store = Store { inner: &*server.store, scope: commands[0].scope };
+    let store = Store::new(&*server.store, commands[0].scope);
     let found = store.read_all(commands.iter().map(|command| command.arguments[1].clone()).collect()).await;
     for (command, found) in commands.iter_mut().zip(found) {
         command.outcome = Some(found.map_err(CommandError::from).and_then(|found| string(&found)));
@@ -95,7 +95,8 @@ async fn per_key(server: &Server, command: &mut Command) -> Result<Reply, Comman
     // It is never closed, so there always is a turn.
     let turn = if walks { server.walks.acquire().await.ok() } else { None };
     for _ in 0..2 {
-        match dispatch::carry_out(&Store { inner: &*server.store, scope: *scope }, spec, arguments).await {
+        let store = Store { inner: &*server.store, scope: *scope, user: command.user.as_deref() };
+        match dispatch::carry_out(&store, spec, arguments).await {
             // A collection has changed while its pages were read.
             Err(CommandError::MissingPages) => {}
             reply => return reply,
@@ -110,7 +111,7 @@ async fn per_key(server: &Server, command: &mut Command) -> Result<Reply, Comman
 /// Carries out a command that [depends on nothing](is_plain_write), and tells what it has done to its keys.
 async fn write_and_tell(server: &Server, command: &Command) -> Result<Reply, CommandError> {
     let Command { spec, arguments, scope, .. } = command;
-    let store = Store { inner: &*server.store, scope: *scope };
+    let store = Store::new(&*server.store, *scope);
     let (reply, deleted) = match spec.id {
         Id::Del | Id::Unlink => {
             let (deleted, outcome) = keys::delete_each(&store, &arguments[1..]).await;

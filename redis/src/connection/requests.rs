@@ -6,7 +6,7 @@ use super::input::InputState;
 use crate::broker::Subscription;
 use crate::broker::events::hears_commands;
 use crate::catalogue::categories::audited;
-use crate::catalogue::table::{Id, Plan, Spec};
+use crate::catalogue::table::{Access, Id, Plan, Spec};
 use crate::clients::ClientIo;
 use crate::local_commands;
 use crate::protocol::error::CommandError;
@@ -110,9 +110,10 @@ impl<IO: ClientIo> Connection<'_, IO> {
         prepared.map_err(|reply| self.queue_reply(Some(reply))).ok()
     }
 
-    /// Whose rights a script has that is sent now.
+    /// The connection's user, if the command needs it while it runs: a script, or a listing of keys or channels.
     fn caller(&self, spec: &Spec) -> Option<Arc<User>> {
-        if spec.group == "scripting" { self.session.user.clone() } else { None }
+        let lists = spec.access == Access::All || matches!(spec.id, Id::Cluster | Id::Pubsub);
+        if lists || spec.group == "scripting" { self.session.user.clone() } else { None }
     }
 
     /// Whether the client may send this command, and now.

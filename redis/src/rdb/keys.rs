@@ -150,7 +150,7 @@ pub async fn put(store: &dyn KeyValue, item: &Item) -> Result<(), PutError> {
 pub async fn put_if_absent(store: &dyn KeyValue, item: &Item) -> Result<bool, PutError> {
     let (database, value) = storable(item)?;
     let (key, scope) = (&item.key, Scope { database, ..Scope::default() });
-    let clients = Store { inner: store, scope };
+    let clients = Store::new(store, scope);
     if let Value::String(string) = value {
         let (bytes, expiry) = (Some(string.clone()), Expiry::At(item.expires_at_ms));
         let change = Change::Replace { bytes, expiry, only: Condition::Absent, read: false };
@@ -308,7 +308,7 @@ fn refused(error: &CommandError) -> PutError {
 /// A message. Some keys may be deleted.
 pub async fn remove_all(store: &dyn KeyValue) -> Result<(), String> {
     remove_libraries(store).await?;
-    let store = Store { inner: store, scope: Scope::default() };
+    let store = Store::new(store, Scope::default());
     flush(&store, None, &[]).await.map(drop).map_err(|error| error.to_string())
 }
 

@@ -26,7 +26,7 @@ pub(crate) struct Command {
     pub(crate) plan: Plan,
     /// What the connection had chosen by then.
     pub(crate) scope: Scope,
-    /// The user who has sent it, if it runs a script, which has the same rights.
+    /// The user who sent it, if it runs a script or lists keys or channels.
     pub(crate) user: Option<Arc<User>>,
     /// Of EXEC and WATCH.
     pub(crate) transaction: Option<Box<Transaction>>,

@@ -61,10 +61,14 @@ impl Server {
         }
     }
 
-    /// Tells a connection which copies others of its client are to forget. Whether it is open still.
+    /// Sends invalidations to the connection that they are redirected to, for the keys that its user may read. Returns whether it is open.
     pub(crate) fn tell_to_forget(&self, id: u64, forgotten: Forgotten) -> bool {
         let Some(client) = self.clients.find(id) else { return false };
-        let keys = if let Forgotten::Keys(keys) = forgotten { keys } else { vec![Bytes::new()] };
+        let keys = match (forgotten, client.user()) {
+            (_, None) => Vec::new(),
+            (Forgotten::Keys(keys), Some(user)) => keys.into_iter().filter(|key| user.may_read(key)).collect(),
+            (Forgotten::Everything, Some(_)) => vec![Bytes::new()],
+        };
         for payload in keys {
             let message = Message { channel: Bytes::from_static(FORGET), payload, sharded: false };
             match client.protocol.load(Relaxed) {

@@ -54,7 +54,7 @@ pub(crate) fn carry_out(
         Id::Annulus if !annulus::is_get(arguments) => Err(NOT_ALLOWED),
         _ if matches!(spec.access, Access::None | Access::All) => Err(NOT_ALLOWED),
         _ => {
-            let there = Store { inner: store, scope: *scope };
+            let there = Store::new(store, *scope);
             match store.all_or_nothing(|| block_on(dispatch::carry_out(&there, spec, arguments))) {
                 // They are read, and all of this is done again. What comes next may need others.
                 Err(CommandError::MissingPages) => Ok(Reply::Null),

@@ -16,4 +16,5 @@ mod ordering;
 mod raw;
 mod session;
 mod stock_client;
+mod teams;
 mod transfers;

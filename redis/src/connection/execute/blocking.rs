@@ -55,7 +55,7 @@ pub(super) async fn wait(server: &Server, client: &Client, command: &mut Command
     let awaited = keys.iter().map(|key| Awaited { key: scope.database.stored(key), what: Bytes::new() });
     let mut schedule = PollSchedule::new(timeout, Line::new(server, client, awaited.collect()));
     loop {
-        let store = Store { inner: &*server.store, scope: schedule.scope_of_look(scope) };
+        let store = Store::new(&*server.store, schedule.scope_of_look(scope));
         if schedule.is_called || any_holds(&store, &keys, None).await? {
             if !schedule.may_take(client) {
                 return schedule.over(client);
@@ -120,7 +120,7 @@ async fn wait_for_entries(server: &Server, client: &Client, command: &mut Comman
     let (in_group, scope) = (command.spec.id == Id::Xreadgroup, command.scope);
     let timeout = streams::wanted(&command.arguments, in_group)?.timeout;
     if !in_group {
-        let store = Store { inner: &*server.store, scope };
+        let store = Store::new(&*server.store, scope);
         command.arguments = streams::from_now_on(&store, command.arguments.clone()).await?;
     }
     let wanted = streams::wanted(&command.arguments, in_group)?;
@@ -134,7 +134,7 @@ async fn wait_for_entries(server: &Server, client: &Client, command: &mut Comman
     let line = Line::new(server, client, awaited.collect::<Result<_, CommandError>>()?);
     let mut schedule = PollSchedule::new(timeout.unwrap_or_default(), line);
     loop {
-        let store = Store { inner: &*server.store, scope: schedule.scope_of_look(scope) };
+        let store = Store::new(&*server.store, schedule.scope_of_look(scope));
         let reply = match in_group {
             true if !has_new(&store, &command.arguments, schedule.has_waited()).await? => None,
             true if !schedule.may_take(client) => return schedule.over(client),

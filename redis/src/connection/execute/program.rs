@@ -16,6 +16,7 @@ use crate::transaction::across_slots::placeholder_actor;
 use crate::transaction::messages::{self, Answer, Listing, Program, Watched};
 use crate::transaction::program::state_hash;
 use crate::transaction::scripts;
+use crate::users::user::User;
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::{By, Object};
@@ -65,6 +66,7 @@ pub(super) async fn in_one_step(
     let mut program = Program { protocol: scope.protocol.number(), watched, ..Program::default() };
     let script = commands.iter().find(|command| command.spec.group == "scripting");
     program.user = script.map(user_of).unwrap_or_default();
+    let user = script.and_then(|script| script.user.clone());
     // Messages are sent once the step has taken place, and only then it is known how many get them. Those of scripts are sent in
     // one order with the others, which answer 1 as in a script.
     let has_script = script.is_some();
@@ -92,7 +94,7 @@ pub(super) async fn in_one_step(
     }
     let mut replies = Vec::new().into_iter();
     if !(program.commands.is_empty() && program.watched.is_empty()) {
-        let mut answer = run_program(server, program, keys, scope.consistency).await?;
+        let mut answer = run_program(server, program, keys, scope.consistency, user.as_deref()).await?;
         answer.publish(&*server.store).await;
         if answer.changed {
             return Ok(false);
@@ -144,6 +146,7 @@ async fn run_program(
     mut program: Program,
     mut keys: Vec<Bytes>,
     consistency: Consistency,
+    user: Option<&User>,
 ) -> Result<Answer, CommandError> {
     program.seed = rand::random();
     program.tells_events = server.broker.events.is_any();
@@ -180,19 +183,19 @@ async fn run_program(
         }
         keys.extend(answer.elsewhere);
         for listing in answer.unlisted {
-            program.listings.push(list(server, listing).await?);
+            program.listings.push(list(server, listing, user).await?);
         }
     }
     Err(CommandError::Contended)
 }
 
 /// Finds the keys that a script asks for by a pattern. They are of all slots, so it is not one step with what follows.
-async fn list(server: &Server, listing: Listing) -> Result<Listing, CommandError> {
+async fn list(server: &Server, listing: Listing, user: Option<&User>) -> Result<Listing, CommandError> {
     if server.store.limits().redis.cross_slot_transactions == CrossSlotTransactions::Refuse {
         return Err(CommandError::CrossSlot);
     }
     let database = Database::numbered(listing.database).unwrap_or_default();
-    let store = Store::of(&*server.store, database);
+    let store = Store { user, ..Store::of(&*server.store, database) };
     Ok(Listing { keys: scan::matching(&store, &listing.pattern).await?, ..listing })
 }
 

@@ -1,0 +1,107 @@
+//! Users with a key prefix do not see the names of other users' keys and channels.
+
+use crate::memory::{Served, acl_file, connect, exchange, patient};
+use redis::aio::MultiplexedConnection;
+use redis::{FromRedisValue, RedisResult, Value};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::net::TcpStream;
+
+/// With the rules that the operator adds for a namespace with a `keyPrefix`.
+const USERS: &str = "user admin on >secret ~* &* +@all\n\
+    user shop on >secret ~shop:* &shop:* +@all -@admin -flushall -flushdb -function -script|flush\n\
+    user ads on >secret ~ads:* &ads:* +@all -@admin -flushall -flushdb -function -script|flush\n";
+
+async fn login(served: &Served, user: &str) -> MultiplexedConnection {
+    patient(&redis::Client::open(format!("redis://{user}:secret@{}", served.address)).unwrap()).await
+}
+
+async fn query<T: FromRedisValue>(client: &mut MultiplexedConnection, words: &[&str]) -> RedisResult<T> {
+    redis::cmd(words[0]).arg(&words[1..]).query_async(client).await
+}
+
+async fn names(client: &mut MultiplexedConnection, words: &[&str]) -> Vec<String> {
+    query(client, words).await.unwrap()
+}
+
+#[tokio::test]
+async fn listings_have_only_keys_that_the_user_may_read() {
+    let (_directory, limits) = acl_file(USERS);
+    let (served, mut raw) = connect(limits).await;
+    let sets: String = (0..200).map(|number| format!("SET session:{{s}}{number} 1\r\n")).collect();
+    let request = format!("AUTH admin secret\r\nSET shop:{{s}} 1\r\n{sets}");
+    exchange(&mut raw, request.as_bytes(), &"+OK\r\n".repeat(202)).await;
+    let (mut shop, own) = (login(&served, "shop").await, ["shop:{s}"]);
+
+    assert_eq!(names(&mut shop, &["KEYS", "*"]).await, own);
+    let (mut cursor, mut scanned) = (String::from("0"), Vec::new());
+    loop {
+        let (next, keys): (String, Vec<String>) = query(&mut shop, &["SCAN", &cursor]).await.unwrap();
+        scanned.extend(keys);
+        cursor = next;
+        if cursor == "0" {
+            break;
+        }
+    }
+    assert_eq!(scanned, own);
+    for _ in 0..5 {
+        assert_eq!(names(&mut shop, &["RANDOMKEY"]).await, own);
+    }
+    let slot = dynamo::token::slot(b"s").to_string();
+    assert_eq!(names(&mut shop, &["CLUSTER", "GETKEYSINSLOT", &slot, "10"]).await, own);
+    for script in ["return redis.call('keys', '*')", "return redis.call('scan', 0)[2]"] {
+        assert_eq!(names(&mut shop, &["EVAL", script, "0"]).await, own);
+    }
+    let (listed,): (Vec<String>,) =
+        redis::pipe().atomic().cmd("KEYS").arg("*").query_async(&mut shop).await.unwrap();
+    assert_eq!(listed, own);
+
+    assert_eq!(query(&mut login(&served, "ads").await, &["RANDOMKEY"]).await, Ok(Value::Nil));
+    assert_eq!(names(&mut login(&served, "admin").await, &["KEYS", "*"]).await.len(), 201);
+}
+
+#[tokio::test]
+async fn pubsub_reports_only_channels_that_the_user_may_use() {
+    let (_directory, limits) = acl_file(USERS);
+    let (served, mut subscriber) = connect(limits).await;
+    let subscribe = |command| format!("{command} shop:a ads:a\r\n");
+    let request = ["SUBSCRIBE", "SSUBSCRIBE", "PSUBSCRIBE"].map(subscribe).concat();
+    subscriber.write_all(format!("AUTH admin secret\r\n{request}PING\r\n").as_bytes()).await.unwrap();
+    let mut lines = BufReader::new(&mut subscriber).lines();
+    while lines.next_line().await.unwrap().unwrap() != "pong" {}
+
+    let mut shop = login(&served, "shop").await;
+    for (channels, subscribers) in [("CHANNELS", "NUMSUB"), ("SHARDCHANNELS", "SHARDNUMSUB")] {
+        assert_eq!(names(&mut shop, &["PUBSUB", channels]).await, ["shop:a"]);
+        let counts = names(&mut shop, &["PUBSUB", subscribers, "shop:a", "ads:a"]).await;
+        assert_eq!(counts, ["shop:a", "1", "ads:a", "0"]);
+    }
+    assert_eq!(query(&mut shop, &["PUBSUB", "NUMPAT"]).await, Ok(1));
+    assert_eq!(query(&mut login(&served, "admin").await, &["PUBSUB", "NUMPAT"]).await, Ok(2));
+}
+
+#[tokio::test]
+async fn commands_about_other_clients_are_refused() {
+    let (_directory, limits) = acl_file(USERS);
+    let (served, _) = connect(limits).await;
+    let mut shop = login(&served, "shop").await;
+    for line in ["CLIENT LIST", "CLIENT KILL ID 1", "CLIENT UNBLOCK 1", "SLOWLOG GET", "ACL LIST", "ACL USERS"] {
+        let words: Vec<&str> = line.split(' ').collect();
+        assert_eq!(query::<Value>(&mut shop, &words).await.unwrap_err().code(), Some("NOPERM"), "{line}");
+    }
+}
+
+/// Otherwise one team could fill the mailbox of another team's connection until it is closed.
+#[tokio::test]
+async fn invalidations_are_not_redirected_to_a_user_that_may_not_read_the_key() {
+    let (_directory, limits) = acl_file(USERS);
+    let (served, mut ads) = connect(limits).await;
+    ads.write_all(b"HELLO 3 AUTH ads secret\r\nPING\r\n").await.unwrap();
+    let mut lines = BufReader::new(&mut ads).lines();
+    while lines.next_line().await.unwrap().unwrap() != "+PONG" {}
+    let mut shop = TcpStream::connect(served.address).await.unwrap();
+    let request = b"AUTH shop secret\r\nCLIENT TRACKING ON REDIRECT 1\r\nGET shop:a\r\nSET shop:a 1\r\n";
+    exchange(&mut shop, request, "+OK\r\n+OK\r\n$-1\r\n+OK\r\n").await;
+    for _ in 0..2 {
+        exchange(&mut ads, b"PING\r\n", "+PONG\r\n").await;
+    }
+}
