@@ -93,6 +93,10 @@ fn parse(clients: &Clients, options: &[Bytes]) -> Result<Wishes, CommandError> {
 }
 
 fn check(prefixes: &[Bytes]) -> Result<(), CommandError> {
+    // Each is compared with all others, and with every key that changes.
+    if prefixes.len() > 1000 || prefixes.iter().map(Bytes::len).sum::<usize>() > 64 << 10 {
+        return Err(CommandError::Fixed("ERR too many prefixes: a client may have 1000, of 64 KiB in total"));
+    }
     let overlaps = |(at, prefix): (usize, &Bytes)| {
         prefixes[..at].iter().any(|other| prefix.starts_with(other) || other.starts_with(prefix))
     };
