@@ -22,10 +22,12 @@ pub struct Limits {
     pub connection_request_bytes_max: usize,
     /// Most bytes of replies not yet taken by one RESP connection's client.
     pub connection_reply_bytes_max: usize,
-    /// Most bytes that all clients hold together, of RESP and gRPC: requests, replies and what was read and not yet looked at.
+    /// Maximum memory for the requests, replies, transactions and subscriptions of all RESP and gRPC clients together, in bytes.
     pub client_bytes_max: usize,
-    /// How long a client may take to log in, and a RESP client to end a request it has begun, or to take replies; 16 KiB
-    /// that it sends or takes begin it anew.
+    /// How long a client may stall before it can be disconnected to free memory for other clients.
+    pub client_eviction_delay: Duration,
+    /// How long a client may take to log in, and a RESP client to complete a request, to read replies, or to continue a transaction of more
+    /// than 16 KiB. Each 16 KiB that it sends or reads restarts the timer.
     pub stalled_client_timeout: Duration,
     /// Most arguments of one RESP command.
     pub command_arguments_max: usize,
@@ -110,6 +112,7 @@ impl Default for Limits {
             connection_request_bytes_max: 32 << 20,
             connection_reply_bytes_max: 32 << 20,
             client_bytes_max: 512 << 20,
+            client_eviction_delay: Duration::from_millis(500),
             stalled_client_timeout: Duration::from_secs(60),
             command_arguments_max: 1 << 20,
             commit_queue_bytes_max: 64 << 20,

@@ -3,6 +3,7 @@
 use annulus_tests::ring::{Ring, signal};
 use anyhow::{Context, ensure};
 use nix::sys::signal::Signal;
+use std::collections::HashMap;
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -83,6 +84,23 @@ async fn a_node_fits_into_its_memory() -> anyhow::Result<()> {
     Ok(())
 }
 
+/// The leader of a hash slot remembers the keys of its last transaction.
+#[tokio::test(flavor = "multi_thread")]
+async fn requests_of_transactions_are_not_retained() -> anyhow::Result<()> {
+    const REQUESTS: u64 = 450;
+    let nodes = Nodes::start(SMALL_BYTES)?;
+    let before = nodes.resident()?;
+    let mut connection = redis::Client::open(format!("redis://{}", nodes.ring.address(0)))?.get_connection()?;
+    let (script, argument) = ("return redis.call('incr', KEYS[1])", vec![b'x'; 1 << 20]);
+    for key in 0..REQUESTS {
+        redis::cmd("EVAL").arg(script).arg(1).arg(key).arg(&argument).exec(&mut connection)?;
+    }
+    let grown = nodes.resident()?.saturating_sub(before) / MEBIBYTE;
+    println!("{grown} MiB more after {REQUESTS} requests of 1 MiB");
+    ensure!(grown < REQUESTS / 4, "{grown} MiB, and this node leads a third of the slots");
+    Ok(())
+}
+
 /// Sends a command and reads what the reply must be, as far as it is that.
 async fn expect(connection: &mut TcpStream, command: &[u8], reply: &[u8]) -> anyhow::Result<()> {
     connection.write_all(command).await?;
@@ -93,6 +111,46 @@ async fn expect(connection: &mut TcpStream, command: &[u8], reply: &[u8]) -> any
         let shown = &read[..read.len().min(200)];
         ensure!(came > 0 && reply.starts_with(&read), "{:?}", String::from_utf8_lossy(shown));
     }
+    Ok(())
+}
+
+/// A key of which the first node has no replica.
+fn key_held_elsewhere(ring: &Ring) -> anyhow::Result<String> {
+    let mut connection = redis::Client::open(format!("redis://{}", ring.address(0)))?.get_connection()?;
+    for key in (0..1000).map(|number| format!("large{number}")) {
+        let location: HashMap<String, redis::Value> =
+            redis::cmd("ANNULUS").arg("WHERE").arg(&key).query(&mut connection)?;
+        if !format!("{:?}", location["preference-list"]).contains("node-0") {
+            return Ok(key);
+        }
+    }
+    anyhow::bail!("the first node has a replica of every key")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_slow_reader_of_large_remote_values_stays_within_the_bound() -> anyhow::Result<()> {
+    let memory_bytes = (1024 * MEBIBYTE).to_string();
+    let ring =
+        Ring::start_in(&[("ANNULUS_MEMORY_BYTES", &memory_bytes)], &["--nodes", "4", "--partitions", "16"])?;
+    let (key, pid) = (key_held_elsewhere(&ring)?, ring.pid_of(0)?);
+    let value = format!("$1048576\r\n{}\r\n", "x".repeat(1 << 20));
+    let mut other = TcpStream::connect(ring.address(0)).await?;
+    let set = format!("*3\r\n$3\r\nSET\r\n${}\r\n{key}\r\n{value}", key.len());
+    expect(&mut other, set.as_bytes(), b"+OK\r\n").await?;
+    let before = memory_of(pid, "VmRSS:")?;
+
+    let (mut slow, get) = (TcpStream::connect(ring.address(0)).await?, format!("GET {key}\r\n"));
+    expect(&mut slow, b"GET small\r\n", b"$-1\r\n").await?;
+    slow.write_all(get.repeat(1000).as_bytes()).await?;
+    let mut reply = vec![0; value.len()];
+    for _ in 0..10 {
+        slow.read_exact(&mut reply).await?;
+        ensure!(reply == value.as_bytes(), "the slow client is served, too");
+        expect(&mut other, get.as_bytes(), value.as_bytes()).await?;
+    }
+    let grown = memory_of(pid, "VmHWM:")?.saturating_sub(before) / MEBIBYTE;
+    println!("{grown} MiB more with the slow client");
+    ensure!(grown < 140, "{grown} MiB, more than a node of 1 GiB has for all clients");
     Ok(())
 }
 

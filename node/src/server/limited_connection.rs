@@ -11,7 +11,17 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Sleep, sleep};
 
-/// A connection that is closed when its place is needed or when there was no login in time.
+/// What requests know of their connection.
+pub(super) trait ClientState: Unpin {
+    /// Whether the connection has to close because other clients need its memory. If not, its task is woken when it has to.
+    fn is_evicted(&self, _: &Context<'_>) -> bool {
+        false
+    }
+}
+
+impl ClientState for () {}
+
+/// A connection that is closed when its place or its memory is needed, or when there was no login in time.
 pub(super) struct LimitedConnection<T> {
     io: BoxedIo,
     permit: Arc<ConnectionPermit>,
@@ -21,7 +31,7 @@ pub(super) struct LimitedConnection<T> {
     end: Option<Pin<Box<Abortable<Sleep>>>>,
 }
 
-impl<T> LimitedConnection<T> {
+impl<T: ClientState> LimitedConnection<T> {
     /// Takes a place for a connection; `None`: there is none, and the connection is closed.
     pub(super) fn new(
         io: BoxedIo,
@@ -36,6 +46,9 @@ impl<T> LimitedConnection<T> {
     }
 
     fn check(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+        if self.client.is_evicted(cx) {
+            return Err(io::Error::new(io::ErrorKind::OutOfMemory, "the client was evicted"));
+        }
         if self.permit.is_logged_in() {
             self.end = None;
         }
@@ -47,14 +60,14 @@ impl<T> LimitedConnection<T> {
     }
 }
 
-impl<T: Unpin> AsyncRead for LimitedConnection<T> {
+impl<T: ClientState> AsyncRead for LimitedConnection<T> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         self.check(cx)?;
         Pin::new(&mut self.io).poll_read(cx, buf)
     }
 }
 
-impl<T: Unpin> AsyncWrite for LimitedConnection<T> {
+impl<T: ClientState> AsyncWrite for LimitedConnection<T> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         self.check(cx)?;
         Pin::new(&mut self.io).poll_write(cx, buf)

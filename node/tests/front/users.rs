@@ -186,6 +186,25 @@ async fn replies_that_are_not_taken_are_bounded_together() {
     client.get(get()).await.unwrap();
 }
 
+#[tokio::test]
+async fn grpc_clients_that_never_read_are_evicted_when_others_need_memory() {
+    const VALUE_BYTES: usize = 1 << 20;
+    let request_timeout = Duration::from_secs(300);
+    let (served, mut resp) =
+        connect(Limits { client_bytes_max: 4 << 20, request_timeout, ..Limits::default() }).await;
+    let grpc = grpc_beside(&served).await;
+    let value = format!("${VALUE_BYTES}\r\n{}\r\n", "x".repeat(VALUE_BYTES));
+    exchange(&mut resp, format!("*3\r\n$3\r\nSET\r\n$1\r\na\r\n{value}").as_bytes(), "+OK\r\n").await;
+    let endpoint = Endpoint::from_shared(format!("http://{grpc}")).unwrap();
+    let endpoint = endpoint.initial_stream_window_size(65_535).initial_connection_window_size(65_535);
+    let mut stalled = Vec::new();
+    for _ in 0..3 {
+        let channel = endpoint.connect().await.unwrap();
+        stalled.push((reply_not_taken(channel.clone()).await.unwrap(), channel));
+    }
+    exchange(&mut resp, b"GET a\r\n", &value).await;
+}
+
 /// Asks for a value and reads nothing of the reply but that there is one.
 async fn reply_not_taken(channel: Channel) -> Result<tonic::Response<Streaming<GetResponse>>, Status> {
     let mut client = tonic::client::Grpc::new(channel);

@@ -21,7 +21,7 @@ pub struct Audit {
     pub failed_logins: AtomicU64,
     /// Connections ended because their user was revoked.
     pub revoked: AtomicU64,
-    /// Connections ended because their clients did not go on.
+    /// Connections closed because the client stalled or was evicted.
     pub stalled: AtomicU64,
     logins: Lines,
     commands: Lines,
@@ -53,7 +53,7 @@ impl Audit {
         }
     }
 
-    /// Notes a connection that is closed because its client did not go on.
+    /// Records a connection that is closed because its client stalled or was evicted.
     pub fn stalled(&self, from: Option<SocketAddr>, reason: &dyn Display) {
         self.stalled.fetch_add(1, Relaxed);
         if let Some(left_out) = self.stalls.next(Instant::now()) {

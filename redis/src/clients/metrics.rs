@@ -79,7 +79,7 @@ impl FrontMetrics {
         let grpc = GRPC_METHODS.iter().copied().map(Operation::new).collect();
         Self {
             limiter: ConnectionLimiter::new(limits.connections_max),
-            memory: Arc::new(Memory::new(limits.client_bytes_max)),
+            memory: Arc::new(Memory::new(limits)),
             audit: Audit::default(),
             resp,
             grpc,
@@ -231,7 +231,7 @@ impl Collector for FrontMetrics {
             ("annulus_connections_revoked", "Connections closed because of a changed user", &self.audit.revoked),
             (
                 "annulus_connections_stalled",
-                "Connections closed because the client did not read replies or end a request",
+                "Connections closed because the client stalled, or held memory that others needed",
                 &self.audit.stalled,
             ),
             ("annulus_resp_received_bytes", "Bytes read from RESP connections", &self.bytes_in),

@@ -1,8 +1,9 @@
-//! What front ends share of clients, whatever these speak: limits on connections ([`connection_limiter`]) and [`memory`], what is logged
-//! of them ([`audit`]) and counted ([`metrics`]).
+//! What the RESP and gRPC front ends share: limits on connections ([`connection_limiter`]) and [`memory`], client eviction, the
+//! [`audit`] log and [`metrics`].
 
 pub mod audit;
 pub mod connection_limiter;
+pub(crate) mod eviction;
 pub mod memory;
 pub mod metrics;
 pub mod statistics;

@@ -6,6 +6,7 @@
 use super::Connection;
 use super::input::InputState;
 use crate::clients::ClientIo;
+use crate::clients::eviction::EXEMPT_BYTES_MAX;
 use std::future::Future;
 use std::io;
 use std::pin::Pin;
@@ -22,6 +23,12 @@ pub(crate) enum Stall {
     /// To send the rest of the request of this number.
     #[error("the client did not complete its request {0}")]
     Request(u64),
+    /// To continue a large transaction with the request of this number.
+    #[error("the client did not continue its transaction with request {0}")]
+    Transaction(u64),
+    /// To release memory that other clients need.
+    #[error("evicted: the client held memory that other clients needed")]
+    Evicted,
     /// To take replies.
     #[error("the client did not read its replies in time")]
     Replies,
@@ -134,8 +141,12 @@ impl<IO: ClientIo> Connection<'_, IO> {
             return Some((Stall::Replies, self.replies.sent + self.input.received));
         }
         let reads = self.input.reading == InputState::Open && !self.is_held_up();
-        let within = reads && self.input.is_within_request();
-        within.then(|| (Stall::Request(self.replies.next_number()), self.input.received))
+        let (number, transaction) = (self.replies.next_number(), &self.session.transaction);
+        if reads && self.input.is_within_request() {
+            return Some((Stall::Request(number), self.input.received));
+        }
+        let is_large = transaction.queued().is_some() && transaction.bytes() > EXEMPT_BYTES_MAX;
+        (reads && is_large).then_some((Stall::Transaction(number), 0))
     }
 }
 

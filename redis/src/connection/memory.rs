@@ -1,10 +1,15 @@
-//! What a connection holds, and whether it may take on more.
+//! A connection's memory: what it holds, and whether it may start another command.
+//!
+//! The size of a reply is unknown until it arrives. An estimate only paces the connection. What bounds it is the window of commands in
+//! flight, its share of the bytes that are really held, and [eviction](crate::clients::eviction).
 
 use super::Connection;
-use crate::catalogue::table::Access;
 use crate::clients::ClientIo;
-use crate::clients::memory::REPLY_COPIES;
+use crate::clients::eviction::{Candidate, EXEMPT_BYTES_MAX, Pinned};
+use crate::clients::memory::{Memory, REPLY_COPIES};
 use crate::protocol::error::CommandError;
+use crate::protocol::parse::Oversize;
+use crate::protocol::reply::Reply;
 use crate::state::command::Command;
 use crate::store::RequestError;
 use std::pin::Pin;
@@ -13,125 +18,211 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::time::{Instant, Sleep, sleep};
 
-/// Most commands of one connection under way at once.
+/// Maximum number of commands in flight on one connection.
 const COMMANDS_MAX: usize = 1024;
-/// Most bytes of replies that a client has not taken before it logs in.
+/// The window of a new connection.
+const WINDOW_MIN: usize = 1;
+/// Maximum size of unread replies before a login, in bytes.
 const UNAUTHENTICATED_REPLY_BYTES_MAX: usize = 4 << 10;
-/// How often a command that waits for room looks whether there is any.
-const LOOK_PAUSE: Duration = Duration::from_millis(5);
-/// It waits for this part of the time that a request may take. All that wait are carried out in the end, and while other nodes are away
-/// that is work in vain.
-const WAIT_PART: u32 = 5;
+/// Interval at which a waiting command checks for free memory.
+const RETRY_INTERVAL: Duration = Duration::from_millis(5);
+/// It waits for the request timeout divided by this. Waiting commands all run in the end, which is wasted work while other nodes are down.
+const WAIT_DIVISOR: u32 = 5;
 
 const CLIENTS_FULL: RequestError =
     RequestError::Overloaded("other clients have yet to take their replies, and there is no memory for more");
 
-/// What is known of the memory that a connection needs.
-#[derive(Default)]
-pub(super) struct Room {
-    /// What the server has been told that it holds.
+/// The memory accounting of one connection.
+pub(super) struct Budget {
+    /// What it has added to the server's total.
     pub(super) counted_bytes: usize,
-    /// Size of a large recent reply: what a command under way is expected to bring. `None`: nothing was read yet.
+    /// Size of the incomplete request when it was last admitted.
+    admitted_bytes: usize,
+    /// Size of a large recent reply: the estimate for each command in flight. `None`: there was no reply yet.
     typical_bytes: Option<usize>,
-    /// Since when others hold the room that the next command needs, and when it is looked for again.
-    pub(super) without: Option<(Instant, Pin<Box<Sleep>>)>,
+    /// How many commands that return data may be in flight. It grows by one with each reply, as in TCP's slow start.
+    window: usize,
+    /// Since when the next command has waited for memory, and the timer of the next check.
+    pub(super) waiting: Option<(Instant, Pin<Box<Sleep>>)>,
+    pub(super) candidate: Candidate,
+}
+
+impl Budget {
+    pub(super) fn new(memory: &Memory) -> Self {
+        let (window, candidate) = (WINDOW_MIN, memory.evictor.register());
+        Self { counted_bytes: 0, admitted_bytes: 0, typical_bytes: None, window, waiting: None, candidate }
+    }
 }
 
 impl<IO: ClientIo> Connection<'_, IO> {
-    /// Whether one more command may be parsed and begin, by what is under way and by what the client has not taken.
+    /// Whether another request may be parsed, given the commands in flight and the unread replies.
     pub(super) fn may_take(&self) -> bool {
         let limits = self.server.store.limits();
-        let (untaken, request_bytes) = (self.untaken(), self.order.request_bytes);
-        let untaken_max = match self.session.user {
+        let (reply_bytes, request_bytes) = (self.reply_bytes(), self.order.request_bytes);
+        let reply_bytes_max = match self.session.user {
             Some(_) => limits.connection_reply_bytes_max,
             None => UNAUTHENTICATED_REPLY_BYTES_MAX,
         };
         !self.order.changes_session
             && self.replies.count() < COMMANDS_MAX
             && request_bytes <= limits.connection_request_bytes_max
-            && untaken <= untaken_max
-            && self.server.memory.has_room(untaken + request_bytes)
+            && reply_bytes <= reply_bytes_max
+            && self.server.memory.has_room(reply_bytes + request_bytes)
     }
 
-    /// Bytes of replies that the client has not taken, and of those to be expected.
-    fn untaken(&self) -> usize {
-        self.replies.bytes() + self.order.reads * self.expected_bytes() * REPLY_COPIES
+    /// Bytes of unread replies, and those reserved for commands in flight.
+    fn reply_bytes(&self) -> usize {
+        self.replies.bytes() + self.order.data_commands * self.reservation_bytes()
     }
 
-    /// What a command is expected to bring.
-    fn expected_bytes(&self) -> usize {
-        self.room.typical_bytes.unwrap_or_else(|| self.server.memory.expected_bytes())
+    /// Bytes reserved for one reply.
+    fn reservation_bytes(&self) -> usize {
+        self.budget.typical_bytes.unwrap_or_else(|| self.server.memory.expected_bytes()) * REPLY_COPIES
     }
 
-    /// What is read tells what others may bring.
-    pub(super) fn expect_as_much(&mut self, reply_bytes: usize) {
-        let typical_bytes = self.room.typical_bytes.unwrap_or(0);
-        self.room.typical_bytes = Some(reply_bytes.max(typical_bytes - typical_bytes / 64));
-        self.server.memory.replied(reply_bytes);
+    /// Bytes that stay allocated between commands: the open transaction and the subscriptions.
+    fn session_bytes(&self) -> usize {
+        self.session.transaction.held_bytes() + self.session.subscriptions.bytes()
     }
 
-    /// Whether what a command will probably bring may be held besides what is held already.
+    /// Updates the estimate and the window after a command that returns data. An error says nothing about the size of the data.
+    pub(super) fn observe_reply(&mut self, reply: &Reply) {
+        if reply.is_error() {
+            return;
+        }
+        let (bytes, typical_bytes) = (reply.bytes(), self.budget.typical_bytes.unwrap_or(0));
+        self.budget.typical_bytes = Some(bytes.max(typical_bytes - typical_bytes / 64));
+        self.budget.window = (self.budget.window + 1).min(self.server.memory.window_max());
+        self.server.memory.replied(bytes);
+    }
+
+    /// Whether there is memory for the reply of a command.
     pub(super) fn has_room_for_reply(&self, command: &Command) -> bool {
-        if command.access() == Access::Write {
+        if !command.returns_data() {
             return true;
         }
-        let expected = self.expected_bytes() * REPLY_COPIES;
-        match self.holds_nothing() {
-            true => self.server.memory.has_room_for_one(expected),
-            false => self.server.memory.has_room(self.untaken() + self.order.request_bytes + expected),
+        let (memory, reservation) = (&self.server.memory, self.reservation_bytes());
+        if self.holds_nothing() {
+            return memory.has_room_for_one(self.budget.counted_bytes, reservation);
         }
+        self.order.data_commands < self.budget.window
+            && memory.has_room(self.reply_bytes() + self.order.request_bytes + reservation)
     }
 
     pub(super) fn holds_nothing(&self) -> bool {
         self.order.commands == 0 && self.replies.count() == 0 && self.replies.output.bytes() == 0
     }
 
-    /// Ready when there is room for the command that waits for it, or when that is refused since others have held the room for too long.
-    /// One with more behind it does not wait: hundreds of clients that ask for much and read nothing would keep the room from those
-    /// that wait for one reply.
+    /// Ready when there is memory for the command that waits for it, or when that command has timed out and is refused. The rest of its
+    /// pipeline shares its deadline.
     pub(super) fn poll_room(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        let wait_max = self.server.store.limits().request_timeout / WAIT_PART;
+        let wait_max = self.server.store.limits().request_timeout / WAIT_DIVISOR;
         while let Some(command) = &self.held_back
             && !self.has_room_for_reply(command)
         {
-            let since = self.room.without.as_ref().map_or_else(Instant::now, |(since, _)| *since);
-            if !self.input.unparsed.is_empty() || since.elapsed() >= wait_max {
-                (self.held_back, self.room.without) = (None, None);
+            self.server.memory.evictor.reclaim();
+            let start = || (Instant::now(), Box::pin(sleep(RETRY_INTERVAL)));
+            let (since, retry) = self.budget.waiting.get_or_insert_with(start);
+            if since.elapsed() >= wait_max {
+                self.held_back = None;
                 self.refuse(CommandError::from(CLIENTS_FULL).into());
                 break;
             }
-            let (_, next_look) = self.room.without.get_or_insert_with(|| (since, Box::pin(sleep(LOOK_PAUSE))));
-            ready!(next_look.as_mut().poll(cx));
-            next_look.set(sleep(LOOK_PAUSE));
+            ready!(retry.as_mut().poll(cx));
+            retry.set(sleep(RETRY_INTERVAL));
         }
         Poll::Ready(())
     }
 
-    /// Tells the server what this connection holds, and what has come and gone.
+    /// Checks that there is memory for the incomplete request, with the length that it has announced. Otherwise the parser discards the
+    /// request as it arrives, and this returns `false`.
+    pub(super) fn admit_incomplete_request(&mut self) -> bool {
+        let bytes = self.input.parser.held_bytes();
+        let is_admitted = bytes <= std::mem::replace(&mut self.budget.admitted_bytes, bytes)
+            || self.server.memory.admits_request(self.budget.counted_bytes, bytes);
+        if !is_admitted {
+            self.input.parser.discard(&mut self.input.unparsed);
+        }
+        is_admitted
+    }
+
+    /// The parser has completed a request. A client that sends one large request after another is not stalled, so its grace period restarts.
+    pub(super) fn finish_request(&mut self) {
+        let was_large = std::mem::take(&mut self.budget.admitted_bytes) > EXEMPT_BYTES_MAX;
+        if was_large && self.session_bytes() <= EXEMPT_BYTES_MAX && self.replies.output.bytes() == 0 {
+            self.budget.candidate.pin(Pinned::default());
+        }
+    }
+
+    /// Checks that there is memory to keep a command in the session: in its transaction, or as subscriptions.
+    pub(super) fn admit_to_session(&mut self, command: &Command) -> Result<(), Reply> {
+        let bytes = self.session_bytes() + command.bytes;
+        if self.server.memory.admits_request(self.budget.counted_bytes, bytes) {
+            return Ok(());
+        }
+        self.session.transaction.refuse();
+        Err(Reply::Error(Oversize::NoRoom { bytes }.to_string()))
+    }
+
+    /// Adds what this connection holds to the server's total, and updates the figures of `CLIENT LIST`.
     pub(super) fn count(&mut self) {
-        let holds = self.untaken()
-            + self.order.request_bytes
-            + self.session.transaction.bytes()
-            + self.client.mailbox.bytes()
-            + self.input.held_bytes();
-        self.server.memory.change(self.room.counted_bytes, holds);
-        self.room.counted_bytes = holds;
-        let (told, ahead_bytes) = (&self.client.holds, self.input.ahead.held_bytes());
-        told.input_bytes.store(self.input.unparsed.len() + ahead_bytes, Relaxed);
-        told.input_room_bytes.store(self.input.unparsed.capacity() + ahead_bytes, Relaxed);
-        told.request_bytes.store(self.order.request_bytes, Relaxed);
-        told.output_bytes.store(self.replies.bytes(), Relaxed);
-        told.commands.store(self.replies.next_number(), Relaxed);
-        let received = self.input.received - told.received_bytes.load(Relaxed);
+        let changed_keys = self.session.tracking.changed.as_ref().map_or(0, |mailbox| mailbox.bytes());
+        let message_bytes = self.client.mailbox.bytes() + changed_keys;
+        let request_bytes = self.order.request_bytes + self.held_back.as_ref().map_or(0, |command| command.bytes);
+        let own_bytes = request_bytes + self.input.held_bytes() + self.session_bytes();
+        let counted_bytes = own_bytes + self.reply_bytes() + message_bytes;
+        self.server.memory.change(self.budget.counted_bytes, counted_bytes);
+        self.budget.counted_bytes = counted_bytes;
+        if self.held_back.is_none() && self.input.needs_more {
+            self.budget.waiting = None;
+        }
+        // Before a write is attempted, it is unknown whether the client reads.
+        if !self.replies.is_write_deferred {
+            self.report_pinned(own_bytes, message_bytes);
+        }
+        self.publish_statistics();
+    }
+
+    /// Reports the memory that only the client can release. `own_bytes`: everything except replies and messages.
+    fn report_pinned(&self, own_bytes: usize, message_bytes: usize) {
+        let (memory, candidate) = (&self.server.memory, &self.budget.candidate);
+        let is_blocked = self.order.is_exclusive && self.client.is_blocked();
+        if self.replies.output.bytes() > 0 || is_blocked {
+            let reply_bytes = self.replies.bytes();
+            let private_replies = if self.session.subscriptions.is_empty() { reply_bytes } else { 0 };
+            let bytes = own_bytes + reply_bytes + message_bytes;
+            return candidate.pin(Pinned { bytes, private_bytes: own_bytes + private_replies });
+        }
+        let mut bytes = self.session_bytes();
+        let incomplete_bytes = self.input.parser.held_bytes();
+        if incomplete_bytes > 0 && !self.is_held_up() {
+            bytes += incomplete_bytes;
+        }
+        candidate.pin(Pinned { bytes, private_bytes: bytes });
+        // This client reads its replies, and what others pin has shrunk its share.
+        if memory.is_nearly_full() && self.is_held_up() {
+            memory.evictor.reclaim();
+        }
+    }
+
+    fn publish_statistics(&self) {
+        let (holds, ahead_bytes) = (&self.client.holds, self.input.ahead.held_bytes());
+        holds.input_bytes.store(self.input.unparsed.len() + ahead_bytes, Relaxed);
+        holds.input_room_bytes.store(self.input.unparsed.capacity() + ahead_bytes, Relaxed);
+        holds.request_bytes.store(self.order.request_bytes, Relaxed);
+        holds.session_bytes.store(self.session_bytes(), Relaxed);
+        holds.output_bytes.store(self.replies.bytes(), Relaxed);
+        holds.commands.store(self.replies.next_number(), Relaxed);
+        let received = self.input.received - holds.received_bytes.load(Relaxed);
         if received > 0 {
             self.client.active_ms.store(self.server.store.now_ms(), Relaxed);
             self.server.metrics.bytes_in.fetch_add(received, Relaxed);
-            told.received_bytes.store(self.input.received, Relaxed);
+            holds.received_bytes.store(self.input.received, Relaxed);
         }
-        let sent = self.replies.sent - told.sent_bytes.load(Relaxed);
+        let sent = self.replies.sent - holds.sent_bytes.load(Relaxed);
         if sent > 0 {
             self.server.metrics.bytes_out.fetch_add(sent, Relaxed);
-            told.sent_bytes.store(self.replies.sent, Relaxed);
+            holds.sent_bytes.store(self.replies.sent, Relaxed);
         }
     }
 }

@@ -5,8 +5,8 @@
 //! 3. The store carries it out ([`execute`]), side by side with others ([`running`]).
 //! 4. Replies go out in the order of their requests ([`replies`]), with [`messages`] in between.
 //!
-//! A client that does not take its replies, or sends more than can be carried out, has nothing more carried out until it does, and not
-//! for ever ([`client_timeout`]).
+//! A client that does not read its replies has no further commands executed until it does. It is disconnected after a timeout
+//! ([`client_timeout`]), or earlier if other clients need its memory.
 
 pub(crate) mod client_timeout;
 mod execute;
@@ -26,9 +26,9 @@ use crate::state::clients::Client;
 use crate::state::command::Command;
 use crate::state::server::Server;
 use crate::state::session::Session;
-use client_timeout::ClientTimeout;
+use client_timeout::{ClientTimeout, Stall};
 use input::{Input, InputState};
-use memory::Room;
+use memory::Budget;
 use order::Order;
 use replies::Replies;
 use running::{Batch, Running};
@@ -55,7 +55,7 @@ struct Connection<'a, IO> {
     input: Input,
     /// A command that waits for room for its reply, or for all before it to end, and so does all that follows it.
     held_back: Option<Command>,
-    room: Room,
+    budget: Budget,
     order: Order,
     running: Running<'a>,
     replies: Replies,
@@ -78,7 +78,7 @@ pub(crate) async fn serve<IO: ClientIo>(io: &mut IO, server: &Server, client: &A
         session,
         input: Input::new(limits),
         held_back: None,
-        room: Room::default(),
+        budget: Budget::new(&server.memory),
         order: Order::default(),
         running: Running::new(server, client),
         replies: Replies::default(),
@@ -94,7 +94,7 @@ pub(crate) async fn serve<IO: ClientIo>(io: &mut IO, server: &Server, client: &A
 
 impl<IO> Drop for Connection<'_, IO> {
     fn drop(&mut self) {
-        self.server.memory.change(self.room.counted_bytes, 0);
+        self.server.memory.change(self.budget.counted_bytes, 0);
         self.session.subscriptions.end(&self.server.broker, self.client);
     }
 }
@@ -104,6 +104,9 @@ impl<IO: ClientIo> Connection<'_, IO> {
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         // Woken by a message, and when the connection is to end.
         self.client.mailbox.register(cx.waker());
+        if self.budget.candidate.is_evicted(cx) {
+            return Poll::Ready(Err(io::Error::new(io::ErrorKind::OutOfMemory, Stall::Evicted)));
+        }
         let end_of_turn = self.replies.next_number() + COMMANDS_IN_TURN;
         loop {
             self.notice_end();
@@ -177,7 +180,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
                 self.held_back = Some(command);
                 return;
             }
-            self.room.without = None;
+            self.budget.waiting = None;
             self.note_keys(&command);
             let since = *now.get_or_insert_with(Instant::now);
             let reply = self.try_answer(&command, since);
@@ -246,8 +249,8 @@ impl<IO: ClientIo> Connection<'_, IO> {
             let found = if reply.is_null() { &self.server.metrics.misses } else { &self.server.metrics.hits };
             found.fetch_add(1, Relaxed);
         }
-        if command.access() != Access::Write {
-            self.expect_as_much(reply.bytes());
+        if command.returns_data() {
+            self.observe_reply(reply);
         }
     }
 

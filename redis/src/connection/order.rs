@@ -27,8 +27,8 @@ pub(super) struct Order {
     waiting: HashMap<u64, (usize, Command), FxBuildHasher>,
     /// How many there are.
     pub(super) commands: usize,
-    /// Those of them that do not write.
-    pub(super) reads: usize,
+    /// Those of them that [return data](Command::returns_data).
+    pub(super) data_commands: usize,
     /// Those that write keys.
     writes: usize,
     /// Those that may touch keys which they do not name.
@@ -127,7 +127,7 @@ impl Order {
     pub(super) fn enter(&mut self, command: Command) -> Option<Command> {
         let access = command.access();
         self.commands += 1;
-        self.reads += usize::from(access != Access::Write);
+        self.data_commands += usize::from(command.returns_data());
         self.request_bytes += command.bytes;
         self.writes += usize::from(writes_keys(&command));
         self.scripts += usize::from(matches!(command.touched, Touched::Named(_)));
@@ -153,7 +153,7 @@ impl Order {
     pub(super) fn leave(&mut self, command: &Command) -> Vec<Vec<Command>> {
         let access = command.access();
         self.commands -= 1;
-        self.reads -= usize::from(access != Access::Write);
+        self.data_commands -= usize::from(command.returns_data());
         self.request_bytes -= command.bytes;
         self.writes -= usize::from(writes_keys(command));
         self.scripts -= usize::from(matches!(command.touched, Touched::Named(_)));

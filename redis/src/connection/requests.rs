@@ -53,9 +53,13 @@ impl<IO: ClientIo> Connection<'_, IO> {
             && self.replies.next_number() < end_of_turn
         {
             self.input.parser.authenticated = self.session.user.is_some();
-            self.input.parser.room_bytes = self.server.memory.room_for_request(self.room.counted_bytes);
-            match self.input.next() {
-                Ok(None) => return None,
+            let next = self.input.next();
+            if !self.input.needs_more {
+                self.finish_request();
+            }
+            match next {
+                Ok(None) if self.admit_incomplete_request() => return None,
+                Ok(None) => {}
                 Ok(Some(Request::Command { arguments, bytes })) => {
                     if let Some(command) = self.check(arguments, bytes) {
                         return Some(command);
@@ -143,7 +147,11 @@ impl<IO: ClientIo> Connection<'_, IO> {
     fn prepare(&mut self, mut command: Command) -> Result<Command, Reply> {
         let bytes_max = self.server.store.limits().connection_request_bytes_max;
         let spec = command.spec;
-        if self.session.transaction.keeps(spec.id) {
+        let is_queued = self.session.transaction.keeps(spec.id);
+        if is_queued || matches!(spec.id, Id::Watch | Id::Subscribe | Id::Psubscribe | Id::Ssubscribe) {
+            self.admit_to_session(&command)?;
+        }
+        if is_queued {
             return Err(self.session.transaction.push(command, bytes_max)?);
         }
         if command.plan == Plan::Answer {

@@ -11,8 +11,8 @@ use std::collections::VecDeque;
 use std::task::{Context, Poll};
 use tokio::time::Instant;
 
-/// Most GETs that begin together. While one waits for another replica, its own copy is held: values can be large.
-const GETS_MAX: usize = 64;
+/// Maximum number of GETs in a batch. Their values can be large, and are not counted until the whole batch is complete.
+const GETS_MAX: usize = 16;
 
 /// Commands that begin together: one, several GETs, or several that change a key in the same way.
 pub(super) struct Batch {

@@ -51,7 +51,7 @@ pub(crate) fn answer(
         Id::Select => select(session, &arguments[1]),
         Id::Multi | Id::Discard | Id::Unwatch => session.transaction.answer(spec.id),
         Id::Reset => Ok(reset(server, client, session)),
-        id if changes(id) => change(&server.broker, client, &mut session.subscriptions, id, &arguments[1..]),
+        id if changes(id) => change(server, client, &mut session.subscriptions, id, &arguments[1..]),
         Id::Annulus => annulus::answer(server, session, arguments),
         Id::Asking | Id::Quit | Id::Readonly | Id::Readwrite => Ok(Reply::OK),
         Id::Client => client::answer(server, client, session, arguments),

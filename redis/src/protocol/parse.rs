@@ -18,6 +18,9 @@ const SKIP_BYTES_MAX: i64 = 512 << 20;
 /// Besides its bytes an argument takes this: its place while it is read, then the slice. In bytes.
 pub(crate) const ARGUMENT_BYTES: usize = size_of::<Range<usize>>() + size_of::<Bytes>();
 
+/// The parser retains capacity for at most this many arguments between requests.
+const RETAINED_ARGUMENTS_MAX: usize = 256;
+
 /// Most arguments of a request before a login, as in Redis.
 const UNAUTHENTICATED_ARGUMENTS_MAX: i64 = 10;
 /// Longest request before a login, in bytes. Redis takes 16 KiB for each argument, which is much for 10,000 connections.
@@ -111,8 +114,6 @@ pub(crate) struct RequestParser {
     oversize: Option<Oversize>,
     /// Bytes still to be dropped.
     skip: usize,
-    /// What the request under way may take; what takes more is dropped as it comes in.
-    pub(crate) room_bytes: usize,
     /// Whether the client has logged in; before that, little is accepted from it.
     pub(crate) authenticated: bool,
 }
@@ -141,7 +142,6 @@ impl RequestParser {
             arguments: Vec::new(),
             oversize: None,
             skip: 0,
-            room_bytes: usize::MAX,
             authenticated: true,
         }
     }
@@ -184,6 +184,12 @@ impl RequestParser {
     /// Bytes that the request under way takes or has announced, with the places of its arguments.
     pub(crate) fn held_bytes(&self) -> usize {
         self.position + self.bulk.unwrap_or(0) + self.arguments.len() * ARGUMENT_BYTES
+    }
+
+    /// Discards the incomplete request for lack of memory. It ends as [`Oversize::NoRoom`].
+    pub(crate) fn discard(&mut self, input: &mut BytesMut) {
+        self.oversize = self.oversize.or(Some(Oversize::NoRoom { bytes: self.held_bytes() }));
+        self.skip_argument(input);
     }
 
     /// Whether a request has begun and not ended.
@@ -253,15 +259,17 @@ impl RequestParser {
             self.oversize = Some(Oversize::Argument { bytes: length, bytes_max: argument_bytes_max });
         } else if self.oversize.is_none() && self.position + length > request_bytes_max {
             self.oversize = Some(Oversize::Request { bytes_max: request_bytes_max });
-        } else if self.oversize.is_none() && self.held_bytes() > self.room_bytes {
-            self.oversize = Some(Oversize::NoRoom { bytes: self.held_bytes() });
         }
         if self.oversize.is_some() {
-            self.bulk = None;
-            self.drop_parsed(input);
-            self.skip = length + 2;
+            self.skip_argument(input);
         }
         Ok(true)
+    }
+
+    /// Drops what was parsed of the request, and the current argument as it arrives.
+    fn skip_argument(&mut self, input: &mut BytesMut) {
+        self.skip += self.bulk.take().map_or(0, |length| length + 2);
+        self.drop_parsed(input);
     }
 
     /// Reads a line of words, of which there may be none. `None`: more bytes are needed.
@@ -280,6 +288,7 @@ impl RequestParser {
         let bytes = self.position;
         let frame = input.split_to(bytes).freeze();
         let arguments = self.arguments.drain(..).map(|range| frame.slice(range)).collect();
+        self.arguments.shrink_to(RETAINED_ARGUMENTS_MAX);
         (self.position, self.searched) = (0, 0);
         Request::Command { arguments, bytes }
     }
@@ -310,6 +319,7 @@ impl RequestParser {
         input.advance(self.position);
         (self.position, self.searched) = (0, 0);
         self.arguments.clear();
+        self.arguments.shrink_to(RETAINED_ARGUMENTS_MAX);
     }
 }
 

@@ -81,6 +81,8 @@ pub(crate) struct Holds {
     pub(crate) input_room_bytes: AtomicUsize,
     /// Bytes of requests under way.
     pub(crate) request_bytes: AtomicUsize,
+    /// Bytes of the open transaction and of subscriptions.
+    pub(crate) session_bytes: AtomicUsize,
     /// Bytes of replies that have yet to be taken.
     pub(crate) output_bytes: AtomicUsize,
     /// Bytes read and written since it began.
@@ -334,7 +336,7 @@ impl Client {
             choices.database,
             choices.queued.map_or_else(|| String::from("-1"), |count| count.to_string()),
             room.saturating_sub(input),
-            room + requests + output,
+            room + requests + output + holds.session_bytes.load(Relaxed) + self.mailbox.bytes(),
         );
         // Writing to a string cannot fail.
         let _ = write!(

@@ -1,6 +1,6 @@
 //! A command on its way from the request to the reply.
 
-use crate::catalogue::table::{Access, Plan, Spec};
+use crate::catalogue::table::{Access, Id, Plan, Spec};
 use crate::commands::store::Scope;
 use crate::database::Database;
 use crate::protocol::error::CommandError;
@@ -90,10 +90,27 @@ impl Transaction {
 }
 
 impl Command {
-    /// What it does to what it touches. Room is kept for the reply of a read; a command that waits for something to take may never have
-    /// one, and one that is answered has it already, so that they count as writes.
+    /// How it is ordered among the connection's commands. Blocking commands and those that the connection answers count as writes.
     pub(crate) fn access(&self) -> Access {
         if matches!(self.plan, Plan::Wait | Plan::Answer) { Access::Write } else { self.spec.access }
+    }
+
+    /// Whether its reply may contain stored data of any size, so that memory is reserved for it. Not for a blocking command, which may wait
+    /// forever.
+    pub(crate) fn returns_data(&self) -> bool {
+        match self.spec.id {
+            _ if matches!(self.plan, Plan::Wait | Plan::Answer) => false,
+            Id::Exec => {
+                let mut queued = self.transaction.iter().flat_map(|transaction| &transaction.commands);
+                queued.any(|command| command.plan == Plan::Wait || command.returns_data())
+            }
+            Id::Set => self.arguments.iter().skip(3).any(|option| option.eq_ignore_ascii_case(b"get")),
+            Id::Eval | Id::Evalsha | Id::Fcall | Id::Sort | Id::Georadius | Id::Georadiusbymember => true,
+            Id::Getdel | Id::Getex | Id::Getset | Id::Hgetdel | Id::Hgetex => true,
+            Id::Lmove | Id::Lmpop | Id::Lpop | Id::Rpop | Id::Rpoplpush | Id::Spop => true,
+            Id::Zmpop | Id::Zpopmax | Id::Zpopmin | Id::Xautoclaim | Id::Xclaim | Id::Xreadgroup => true,
+            _ => self.spec.access != Access::Write,
+        }
     }
 
     /// Whether the connection does not know what its client has chosen before this has ended.

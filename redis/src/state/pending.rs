@@ -27,9 +27,14 @@ impl Pending {
         self.queued.is_some() && !own
     }
 
-    /// Bytes of what is kept.
+    /// Bytes of the requests that are kept.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
+    }
+
+    /// Memory that it takes, in bytes. For short commands that is much more than their requests.
+    pub(crate) fn held_bytes(&self) -> usize {
+        self.bytes + self.queued.as_ref().map_or(0, Vec::capacity) * size_of::<Command>()
     }
 
     /// How many are kept; `None`: there was no MULTI.
@@ -42,10 +47,14 @@ impl Pending {
         self.watched.lock().len()
     }
 
-    /// Keeps a command.
-    pub(crate) fn push(&mut self, command: Command, bytes_max: usize) -> Result<Reply, CommandError> {
-        self.hold(command.bytes, bytes_max)?;
-        self.queued.get_or_insert_default().push(command);
+    /// Queues a command, unless the transaction is going to be aborted anyway.
+    pub(crate) fn push(&mut self, mut command: Command, bytes_max: usize) -> Result<Reply, CommandError> {
+        if !self.refused {
+            self.hold(command.bytes, bytes_max)?;
+            // A slice would retain the whole read buffer.
+            command.arguments.iter_mut().for_each(|argument| *argument = Bytes::copy_from_slice(argument));
+            self.queued.get_or_insert_default().push(command);
+        }
         Ok(Reply::Status("QUEUED"))
     }
 
@@ -63,10 +72,8 @@ impl Pending {
 
     /// A command was refused: if it was to be a part of a transaction, that is not carried out.
     pub(crate) fn refuse(&mut self) {
-        if let Some(queued) = &mut self.queued {
-            self.refused = true;
-            self.bytes = 0;
-            queued.clear();
+        if self.queued.is_some() {
+            *self = Self { queued: Some(Vec::new()), refused: true, ..Self::default() };
         }
     }
 
@@ -125,6 +132,9 @@ impl Pending {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::catalogue::table::Spec;
+    use crate::commands::store::Scope;
+    use crate::state::command::Touched;
 
     #[test]
     fn a_watched_key_keeps_nothing_else_of_what_was_read() {
@@ -133,5 +143,25 @@ mod tests {
         pending.watch(Database::default(), &[read.slice(..1)], 1, 100).unwrap();
         assert!(read.is_unique());
         assert_eq!(pending.watched.lock().len(), 1);
+    }
+
+    #[test]
+    fn a_queued_command_does_not_retain_the_read_buffer() {
+        let (read, spec) = (Bytes::from(b"get a and the rest".to_vec()), Spec::find(b"get").unwrap());
+        let command = Command {
+            number: 0,
+            spec,
+            arguments: vec![read.slice(..3), read.slice(4..5)],
+            bytes: 5,
+            plan: spec.plan,
+            scope: Scope::default(),
+            user: None,
+            transaction: None,
+            touched: Touched::Nothing,
+            outcome: None,
+        };
+        let mut pending = Pending::default();
+        pending.push(command, 100).unwrap();
+        assert!(read.is_unique());
     }
 }

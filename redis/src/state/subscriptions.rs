@@ -1,6 +1,7 @@
 //! What a connection listens to: SUBSCRIBE, PSUBSCRIBE, SSUBSCRIBE and their opposites, and messages as they are delivered.
 
 use super::clients::Client;
+use super::server::Server;
 use super::tracking::Forgotten;
 use crate::broker::{Broker, Delivery, FORGET, Message, Subscription};
 use crate::catalogue::table::Id;
@@ -10,12 +11,16 @@ use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering::Relaxed;
 
+/// Memory that a subscription takes besides its name, here and in the broker, in bytes.
+const SUBSCRIPTION_BYTES: usize = 192;
+
 /// What one connection listens to.
 #[derive(Debug, Default)]
 pub(crate) struct Subscriptions {
     channels: BTreeSet<Bytes>,
     patterns: BTreeSet<Bytes>,
     shard_channels: BTreeSet<Bytes>,
+    bytes: usize,
     /// Number of the first command behind the last one that changed them: messages wait for it to be answered.
     pub(crate) confirmed_from: u64,
 }
@@ -24,6 +29,11 @@ impl Subscriptions {
     /// Whether there is none.
     pub(crate) fn is_empty(&self) -> bool {
         self.channels.is_empty() && self.patterns.is_empty() && self.shard_channels.is_empty()
+    }
+
+    /// Memory that they take, in bytes.
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
     }
 
     /// How many there are to channels, patterns, and channels of shards.
@@ -54,6 +64,7 @@ impl Subscriptions {
                 broker.unsubscribe(subscription, &name, &client.mailbox);
             }
         }
+        self.bytes = 0;
         self.drop_unwanted(client);
     }
 
@@ -89,13 +100,20 @@ fn kind(id: Id) -> Option<(Subscription, bool, &'static str)> {
 
 /// `SUBSCRIBE channel …`, `UNSUBSCRIBE [channel …]` and the like: one reply for each name.
 pub(crate) fn change(
-    broker: &Broker,
+    server: &Server,
     client: &Client,
     subscriptions: &mut Subscriptions,
     id: Id,
     names: &[Bytes],
 ) -> Result<Reply, CommandError> {
     let Some((subscription, begins, word)) = kind(id) else { return Err(CommandError::Syntax) };
+    let (broker, size) = (&server.broker, |name: &Bytes| name.len() + SUBSCRIPTION_BYTES);
+    // A connection that stays below this is not evicted for its subscriptions alone.
+    let bytes_max = server.store.limits().client_bytes_max / 4;
+    if begins && subscriptions.bytes + names.iter().map(size).sum::<usize>() > bytes_max {
+        let text = format!("ERR too many subscriptions: those of one connection may take {bytes_max} bytes");
+        return Err(CommandError::Text(text));
+    }
     let confirmed = |name: Reply, subscriptions: &Subscriptions| {
         Reply::Push(vec![Reply::Word(word), name, subscriptions.count(subscription)])
     };
@@ -111,9 +129,11 @@ pub(crate) fn change(
     for name in names {
         if begins {
             if subscriptions.of(subscription).insert(name.clone()) {
+                subscriptions.bytes += size(&name);
                 broker.subscribe(subscription, name.clone(), &client.mailbox);
             }
         } else if subscriptions.of(subscription).remove(&name) {
+            subscriptions.bytes -= size(&name);
             broker.unsubscribe(subscription, &name, &client.mailbox);
         }
         replies.push(confirmed(Reply::Bulk(name), subscriptions));

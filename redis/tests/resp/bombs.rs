@@ -8,10 +8,15 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
+/// Limits under which stalled clients stay connected, as they do during their grace period.
+fn without_eviction() -> Limits {
+    Limits { client_eviction_delay: Duration::from_secs(3600), ..Limits::default() }
+}
+
 #[tokio::test]
 async fn what_there_is_no_memory_for_is_refused_and_those_who_read_get_everything() {
     let request_timeout = Duration::from_millis(200);
-    let limits = Limits { client_bytes_max: 2 << 20, request_timeout, ..Limits::default() };
+    let limits = Limits { client_bytes_max: 2 << 20, request_timeout, ..without_eviction() };
     let (served, mut first) = connect(limits).await;
     let value = "x".repeat(1 << 20);
     exchange(&mut first, format!("*3\r\n$3\r\nSET\r\n$1\r\na\r\n$1048576\r\n{value}\r\n").as_bytes(), "+OK\r\n")
@@ -116,7 +121,7 @@ async fn clients_that_wait_for_entries_leave_room_to_the_others() {
 
 #[tokio::test]
 async fn requests_that_are_announced_and_never_end_take_no_more_memory_than_there_is() {
-    let limits = Limits { client_bytes_max: 16 << 20, ..Limits::default() };
+    let limits = Limits { client_bytes_max: 16 << 20, ..without_eviction() };
     let (served, mut first) = connect(limits).await;
     let begun = [&b"*3\r\n$3\r\nSET\r\n$1\r\na\r\n$1048576\r\n"[..], &[b'x'; 1 << 10]].concat();
     let mut hoarders = Vec::new();

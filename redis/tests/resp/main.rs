@@ -13,6 +13,7 @@ mod lately;
 mod leaving;
 mod memory;
 mod ordering;
+mod pressure;
 mod raw;
 mod session;
 mod stock_client;

@@ -3,7 +3,7 @@
 //!
 //! A request counts from its first byte until its reply is begun, and each part of a reply until the socket has taken it:
 //! HTTP/2 keeps what a slow client has yet to take. A read for whose reply there is no room waits; what does not fit is
-//! refused, and nothing is written.
+//! refused, and nothing is written. A connection that does not read its replies is closed when others need the memory.
 
 use super::connection::Client;
 use super::service;
@@ -28,6 +28,8 @@ const FULL: &str = "clients hold all memory there is for them; nothing was writt
 const WRITES: [&str; 2] = ["Put", "Delete"];
 /// While a read is under way its reply may be here as often as this: its own replica's and another's.
 const COPIES: usize = 2;
+/// A read that has memory for its reply is not refused for a request of up to this size, in bytes.
+const READ_REQUEST_BYTES: usize = 4 << 10;
 /// How often a read that waits for room looks whether there is any.
 const LOOK_PAUSE: Duration = Duration::from_millis(5);
 
@@ -70,7 +72,8 @@ impl Service<http::Request<Body>> for Bounded {
             let Some(held) = held.map(Arc::new) else {
                 return Ok(Status::resource_exhausted(FULL).into_http());
             };
-            let mut request = request.map(|body| Body::new(Received { body, held: held.clone() }));
+            let admitted_bytes = if writes { 0 } else { READ_REQUEST_BYTES };
+            let mut request = request.map(|body| Body::new(Received { body, held: held.clone(), admitted_bytes }));
             // What answers it adds what it gathers.
             request.extensions_mut().insert(held.clone());
             Ok(inner.call(request).await?.map(|body| Body::new(Sent { body, held })))
@@ -97,6 +100,8 @@ async fn room(account: &Arc<Account>, wait_max: Duration) -> Option<Held> {
 struct Received {
     body: Body,
     held: Arc<Held>,
+    /// How much more of it is accepted without a check.
+    admitted_bytes: usize,
 }
 
 impl HttpBody for Received {
@@ -108,9 +113,10 @@ impl HttpBody for Received {
         if let Some(Ok(frame)) = &frame
             && let Some(data) = frame.data_ref()
         {
-            if !self.held.account().has_room_for_request(data.len()) {
+            if data.len() > self.admitted_bytes && !self.held.account().has_room_for_request(data.len()) {
                 return Poll::Ready(Some(Err(Status::resource_exhausted(FULL))));
             }
+            self.admitted_bytes = self.admitted_bytes.saturating_sub(data.len());
             self.held.add(data.len());
         }
         Poll::Ready(frame)
@@ -142,7 +148,8 @@ impl HttpBody for Sent {
             account.memory().replied(data.len());
             let held = Held::new(account, data.len());
             self.held.clear();
-            Bytes::from_owner(Untaken { data, _held: held })
+            account.change_unread(0, data.len());
+            Bytes::from_owner(Untaken { data, held })
         };
         Poll::Ready(frame.map(|frame| frame.map(|frame| frame.map_data(counted))))
     }
@@ -159,7 +166,13 @@ impl HttpBody for Sent {
 /// Part of a reply that the client has yet to take.
 struct Untaken {
     data: Bytes,
-    _held: Held,
+    held: Held,
+}
+
+impl Drop for Untaken {
+    fn drop(&mut self) {
+        self.held.account().change_unread(self.data.len(), 0);
+    }
 }
 
 impl AsRef<[u8]> for Untaken {

@@ -1,12 +1,13 @@
 //! What requests know of their connection.
 
-use crate::server::limited_connection::LimitedConnection;
+use crate::server::limited_connection::{ClientState, LimitedConnection};
 use annulus_redis::clients::connection_limiter::ConnectionPermit;
 use annulus_redis::clients::memory::Account;
 use annulus_redis::clients::metrics::FrontMetrics;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::task::Context;
 use tonic::transport::server::Connected;
 
 /// The other end of a connection.
@@ -30,6 +31,12 @@ impl Client {
         metrics.grpc_connections.fetch_add(1, Relaxed);
         let account = Arc::new(Account::new(metrics.memory.clone()));
         Self { address, account, permit, _open: Arc::new(Open(metrics.clone())) }
+    }
+}
+
+impl ClientState for Client {
+    fn is_evicted(&self, cx: &Context<'_>) -> bool {
+        self.account.is_evicted(cx)
     }
 }
 

@@ -1,0 +1,218 @@
+//! Client eviction, as with Redis's `maxmemory-clients`: under memory pressure, the connections that pin the most are closed.
+//!
+//! Memory is *pinned* if only the client can release it: unread replies and messages, an incomplete request, an open transaction,
+//! subscriptions, a blocked command. Memory that waits for the store is not pinned, so a slow disk or peer evicts no client.
+
+use crate::config::Limits;
+use futures::task::AtomicWaker;
+use parking_lot::Mutex;
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed, Ordering::SeqCst};
+use std::task::Context;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// A connection that pins no more than this is never evicted, in bytes.
+pub(crate) const EXEMPT_BYTES_MAX: usize = 16 << 10;
+/// Minimum interval between two searches for connections to evict. Thousands of connections may wait for memory.
+const SEARCH_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The memory that one connection pins.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Pinned {
+    pub(crate) bytes: usize,
+    /// The part that no other connection refers to. A message is stored once for all its subscribers.
+    pub(crate) private_bytes: usize,
+}
+
+/// Tracks the connections that pin memory, and selects those to close.
+#[derive(Debug)]
+pub(crate) struct Evictor {
+    /// [`Self::reclaim`] leaves this much pinned, in bytes.
+    tolerated_bytes: usize,
+    /// Above this, connections are evicted without a grace period, in bytes. One largest reply more than the bound is legitimate.
+    private_bytes_max: usize,
+    grace_period: Duration,
+    last_id: AtomicU64,
+    registry: Mutex<Registry>,
+}
+
+#[derive(Debug, Default)]
+struct Registry {
+    entries: BTreeMap<u64, Entry>,
+    /// Sum over the entries.
+    private_bytes: usize,
+    searched_at: Option<Instant>,
+}
+
+#[derive(Debug)]
+struct Entry {
+    pinned: Pinned,
+    /// Since when it has pinned memory without interruption.
+    since: Instant,
+    signal: Arc<Signal>,
+}
+
+#[derive(Debug, Default)]
+struct Signal {
+    is_evicted: AtomicBool,
+    waker: AtomicWaker,
+}
+
+/// A connection's registration with the [`Evictor`]; removed when dropped.
+#[derive(Debug)]
+pub(crate) struct Candidate {
+    evictor: Arc<Evictor>,
+    id: u64,
+    signal: Arc<Signal>,
+    /// Whether it may have an entry. Most connections never do, and take no lock.
+    is_listed: AtomicBool,
+}
+
+impl Evictor {
+    pub(crate) fn new(limits: &Limits) -> Arc<Self> {
+        Arc::new(Self {
+            tolerated_bytes: limits.client_bytes_max / 4,
+            private_bytes_max: limits.client_bytes_max.saturating_add(limits.connection_reply_bytes_max),
+            grace_period: limits.client_eviction_delay,
+            last_id: AtomicU64::new(0),
+            registry: Mutex::default(),
+        })
+    }
+
+    /// Registers a connection that pins nothing yet.
+    pub(crate) fn register(self: &Arc<Self>) -> Candidate {
+        let id = self.last_id.fetch_add(1, Relaxed);
+        Candidate { evictor: self.clone(), id, signal: Arc::default(), is_listed: AtomicBool::new(false) }
+    }
+
+    /// Called when a client lacks memory. Of the connections that have pinned memory for the whole grace period, evicts the largest until
+    /// the rest pin at most a quarter of the bound. Returns the bytes that are about to be released.
+    pub(crate) fn reclaim(&self) -> usize {
+        let (mut registry, now) = (self.registry.lock(), Instant::now());
+        if registry.searched_at.is_some_and(|at| now < at + SEARCH_INTERVAL) {
+            return 0;
+        }
+        registry.searched_at = Some(now);
+        let overdue = |entry: &Entry| if now - entry.since >= self.grace_period { entry.pinned.bytes } else { 0 };
+        registry.evict_down_to(self.tolerated_bytes, overdue)
+    }
+}
+
+impl Registry {
+    fn remove(&mut self, id: u64) -> Option<Entry> {
+        let entry = self.entries.remove(&id)?;
+        self.private_bytes -= entry.pinned.private_bytes;
+        Some(entry)
+    }
+
+    /// Evicts the largest entries until the sizes of the rest add up to at most `bytes_max`. Returns the sum of those evicted.
+    fn evict_down_to(&mut self, bytes_max: usize, size: impl Fn(&Entry) -> usize) -> usize {
+        let mut sizes: Vec<(usize, u64)> = self.entries.iter().map(|(id, entry)| (size(entry), *id)).collect();
+        let excess = sizes.iter().map(|(bytes, _)| bytes).sum::<usize>().saturating_sub(bytes_max);
+        sizes.sort_by_key(|(bytes, _)| Reverse(*bytes));
+        let mut released = 0;
+        for (bytes, id) in sizes {
+            if released >= excess {
+                break;
+            }
+            if let Some(Entry { signal, .. }) = self.remove(id) {
+                signal.is_evicted.store(true, SeqCst);
+                signal.waker.wake();
+            }
+            released += bytes;
+        }
+        released
+    }
+}
+
+impl Candidate {
+    /// Reports what the connection pins now. The grace period restarts whenever that is next to nothing.
+    pub(crate) fn pin(&self, pinned: Pinned) {
+        let is_listed = pinned.bytes > EXEMPT_BYTES_MAX;
+        if !is_listed && !self.is_listed.load(Relaxed) {
+            return;
+        }
+        let mut registry = self.evictor.registry.lock();
+        self.is_listed.store(is_listed, Relaxed);
+        let before = registry.remove(self.id);
+        // An evicted connection that has not closed yet must not cause a second eviction.
+        if !is_listed || self.signal.is_evicted.load(SeqCst) {
+            return;
+        }
+        let since = before.map_or_else(Instant::now, |before| before.since);
+        registry.entries.insert(self.id, Entry { pinned, since, signal: self.signal.clone() });
+        registry.private_bytes += pinned.private_bytes;
+        if registry.private_bytes > self.evictor.private_bytes_max {
+            registry.evict_down_to(self.evictor.private_bytes_max, |entry| entry.pinned.private_bytes);
+        }
+    }
+
+    /// Whether the connection has to close. If not, its task is woken when it has to.
+    pub(crate) fn is_evicted(&self, cx: &Context<'_>) -> bool {
+        self.signal.waker.register(cx.waker());
+        self.signal.is_evicted.load(SeqCst)
+    }
+}
+
+impl Drop for Candidate {
+    fn drop(&mut self) {
+        self.pin(Pinned::default());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::task::Waker;
+    use tokio::time::advance;
+
+    const MIB: usize = 1 << 20;
+
+    fn evictor() -> Arc<Evictor> {
+        Evictor::new(&Limits { client_bytes_max: 100 * MIB, ..Limits::default() })
+    }
+
+    fn private(mebibytes: usize) -> Pinned {
+        Pinned { bytes: mebibytes * MIB, private_bytes: mebibytes * MIB }
+    }
+
+    fn pinning(evictor: &Arc<Evictor>, pinned: Pinned) -> Candidate {
+        let candidate = evictor.register();
+        candidate.pin(pinned);
+        candidate
+    }
+
+    fn is_evicted(candidate: &Candidate) -> bool {
+        candidate.is_evicted(&Context::from_waker(Waker::noop()))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_largest_stalled_connections_are_evicted_and_no_more() {
+        let evictor = evictor();
+        let [small, large, medium, reading] = [10, 30, 20, 40].map(|size| pinning(&evictor, private(size)));
+        assert_eq!(evictor.reclaim(), 0, "all are in their grace period");
+        advance(evictor.grace_period).await;
+        reading.pin(Pinned::default());
+        reading.pin(private(40));
+        large.pin(private(29));
+        assert_eq!(evictor.reclaim(), 49 * MIB);
+        assert_eq!([&small, &large, &medium, &reading].map(is_evicted), [false, true, true, false]);
+        large.pin(private(29));
+        drop(reading);
+        advance(evictor.grace_period).await;
+        assert_eq!(evictor.reclaim(), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn far_above_the_bound_there_is_no_grace_period_except_for_shared_messages() {
+        let evictor = evictor();
+        let subscriber = pinning(&evictor, Pinned { bytes: 500 * MIB, private_bytes: 0 });
+        let [large, small] = [100, 32].map(|size| pinning(&evictor, private(size)));
+        assert!(!is_evicted(&large));
+        small.pin(private(33));
+        assert_eq!([&subscriber, &large, &small].map(is_evicted), [false, true, false]);
+    }
+}

@@ -1,0 +1,203 @@
+//! Memory pressure: clients that hold the most are slowed down or disconnected, and the others are served.
+
+use crate::memory::{Served, connect, exchange, is_ended};
+use annulus_redis::config::Limits;
+use std::sync::atomic::Ordering::SeqCst;
+use std::time::Duration;
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::{TcpSocket, TcpStream};
+
+const MIB: usize = 1 << 20;
+
+fn bulk(bytes: usize) -> String {
+    format!("${bytes}\r\n{}\r\n", "x".repeat(bytes))
+}
+
+fn with_value(command: &str, key: &str, bytes: usize) -> String {
+    format!("*3\r\n${}\r\n{command}\r\n${}\r\n{key}\r\n{}", command.len(), key.len(), bulk(bytes))
+}
+
+/// A server with the keys `small` and `large` (1 MiB), and a well-behaved client that has read both.
+async fn server_with(client_bytes_max: usize) -> (Served, TcpStream) {
+    // Long enough that no read stops waiting for memory on a busy machine.
+    let request_timeout = Duration::from_secs(300);
+    let (served, mut client) = connect(Limits { client_bytes_max, request_timeout, ..Limits::default() }).await;
+    exchange(&mut client, b"SET small 1\r\nGET small\r\n", "+OK\r\n$1\r\n1\r\n").await;
+    exchange(&mut client, with_value("SET", "large", MIB).as_bytes(), "+OK\r\n").await;
+    is_served(&mut client).await;
+    (served, client)
+}
+
+async fn is_served(client: &mut TcpStream) {
+    exchange(client, b"GET large\r\n", &bulk(MIB)).await;
+    exchange(client, b"GET large\r\nGET small\r\n", &format!("{}$1\r\n1\r\n", bulk(MIB))).await;
+}
+
+/// A connection with a small receive buffer, so that unread replies stay in the server.
+async fn slow_client(served: &Served) -> TcpStream {
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.set_recv_buffer_size(16 << 10).unwrap();
+    socket.connect(served.address).await.unwrap()
+}
+
+/// Reads replies of one line each. Returns fewer than `count` if the connection is closed.
+async fn lines(client: &mut TcpStream, count: usize) -> Vec<String> {
+    let (mut reader, mut lines) = (BufReader::new(client).lines(), Vec::new());
+    while lines.len() < count
+        && let Ok(Some(line)) = reader.next_line().await
+    {
+        lines.push(line);
+    }
+    lines
+}
+
+async fn until(mut holds: impl FnMut() -> bool) {
+    let wait = async {
+        while !holds() {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), wait).await.unwrap();
+}
+
+#[tokio::test]
+async fn small_replies_do_not_admit_a_pipeline_of_large_ones() {
+    const BOUND: usize = 80 * MIB;
+    let script = "EVAL \"return redis.call('get', KEYS[1])\" 1 large\r\n";
+    for (first, reply, times, then) in [
+        ("GET small\r\n", "$1\r\n1\r\n", 1, "GET large\r\n"),
+        ("GETRANGE small a b\r\n", "-ERR value is not an integer or out of range\r\n", 1, "GET large\r\n"),
+        ("GET small\r\n", "$1\r\n1\r\n", 1000, "GET large\r\n"),
+        ("GET small\r\n", "$1\r\n1\r\n", 1, script),
+        ("GET small\r\n", "$1\r\n1\r\n", 1, "MULTI\r\nGET large\r\nEXEC\r\n"),
+    ] {
+        let (served, mut other) = server_with(BOUND).await;
+        let mut slow = slow_client(&served).await;
+        exchange(&mut slow, first.repeat(times).as_bytes(), &reply.repeat(times)).await;
+        // As for a key on other nodes, the size of a reply is not known when the next command starts.
+        served.store.delay_ms.store(1, SeqCst);
+        slow.write_all(then.repeat(300).as_bytes()).await.unwrap();
+        for _ in 0..60 {
+            slow.read_exact(&mut [0; 16 << 10]).await.unwrap();
+            tokio::time::sleep(Duration::from_millis(2)).await;
+            let held = served.held_bytes();
+            assert!(held <= BOUND + 2 * MIB, "{} MiB for {then:?} after {times} × {first:?}", held / MIB);
+        }
+        is_served(&mut other).await;
+    }
+}
+
+#[tokio::test]
+async fn clients_that_never_read_are_disconnected_when_others_need_memory() {
+    let (served, mut other) = server_with(8 * MIB).await;
+    let mut stalled = Vec::new();
+    for _ in 0..12 {
+        let mut client = slow_client(&served).await;
+        client.write_all(&b"GET large\r\n".repeat(100)).await.unwrap();
+        stalled.push(client);
+    }
+    // Time to fill the buffers of their sockets, and then the memory.
+    tokio::time::sleep(Duration::from_millis(200)).await;
+    is_served(&mut other).await;
+    until(|| served.front.audit.stalled.load(SeqCst) > 0).await;
+    is_served(&mut other).await;
+}
+
+#[tokio::test]
+async fn a_slow_reader_keeps_its_connection_while_there_is_memory() {
+    let (served, mut other) = server_with(8 * MIB).await;
+    let mut slow = slow_client(&served).await;
+    slow.write_all(format!("MGET{}\r\n", " large".repeat(9)).as_bytes()).await.unwrap();
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    exchange(&mut other, b"SET a 1\r\n", "+OK\r\n").await;
+    let mut reply = vec![0; 4 + 9 * bulk(MIB).len()];
+    slow.read_exact(&mut reply).await.unwrap();
+}
+
+#[tokio::test]
+async fn open_transactions_stay_within_the_bound_and_give_way() {
+    const BOUND: usize = 16 * MIB;
+    let inline = format!("SET a {}\r\n", "x".repeat(15_000));
+    for queued in [with_value("SET", "a", 15_000), inline] {
+        let (served, mut other) = server_with(BOUND).await;
+        let mut idle = Vec::new();
+        for _ in 0..8 {
+            let mut client = TcpStream::connect(served.address).await.unwrap();
+            // On a busy machine it may be evicted meanwhile.
+            let _ = client.write_all(format!("MULTI\r\n{}", queued.repeat(250)).as_bytes()).await;
+            lines(&mut client, 251).await;
+            assert!(served.held_bytes() <= BOUND, "{} MiB", served.held_bytes() / MIB);
+            idle.push(client);
+        }
+        is_served(&mut other).await;
+        // They are disconnected only after a grace period.
+        tokio::time::sleep(Duration::from_millis(600)).await;
+        exchange(&mut other, with_value("SET", "b", 6 * MIB).as_bytes(), "+OK\r\n").await;
+    }
+}
+
+#[tokio::test]
+async fn an_idle_transaction_times_out_if_it_is_large() {
+    let limits = Limits { stalled_client_timeout: Duration::from_secs(1), ..Limits::default() };
+    let (served, mut small) = connect(limits).await;
+    exchange(&mut small, b"MULTI\r\nSET a 1\r\n", "+OK\r\n+QUEUED\r\n").await;
+    let mut large = TcpStream::connect(served.address).await.unwrap();
+    let request = format!("MULTI\r\n{}", with_value("SET", "a", 100_000));
+    exchange(&mut large, request.as_bytes(), "+OK\r\n+QUEUED\r\n").await;
+    assert!(is_ended(&mut large).await);
+    exchange(&mut small, b"EXEC\r\n", "*1\r\n+OK\r\n").await;
+}
+
+#[tokio::test]
+async fn subscribers_that_never_read_give_way() {
+    let (served, mut other) = server_with(8 * MIB).await;
+    let mut subscriber = slow_client(&served).await;
+    exchange(&mut subscriber, b"SUBSCRIBE c\r\n", "*3\r\n$9\r\nsubscribe\r\n$1\r\nc\r\n:1\r\n").await;
+    let message = with_value("PUBLISH", "c", 10_000);
+    other.write_all(message.repeat(2000).as_bytes()).await.unwrap();
+    assert!(lines(&mut other, 2000).await.iter().all(|line| line.starts_with(':')));
+    is_served(&mut other).await;
+    assert!(is_ended(&mut subscriber).await);
+}
+
+#[tokio::test]
+async fn blocked_commands_with_large_requests_give_way() {
+    let (served, mut other) = server_with(8 * MIB).await;
+    let mut blocked = TcpStream::connect(served.address).await.unwrap();
+    let request = format!("*202\r\n$5\r\nBLPOP\r\n{}$1\r\n0\r\n", bulk(50_000).repeat(200));
+    blocked.write_all(request.as_bytes()).await.unwrap();
+    until(|| served.held_bytes() > 10_000_000).await;
+    is_served(&mut other).await;
+    assert!(is_ended(&mut blocked).await);
+}
+
+#[tokio::test]
+async fn subscriptions_are_counted_and_limited() {
+    let limits = Limits { client_bytes_max: 4 * MIB, ..Limits::default() };
+    let (served, mut client) = connect(limits).await;
+    let name = "x".repeat(10_000);
+    let request: String = (0..200).map(|number| format!("SUBSCRIBE {name}{number}\r\n")).collect();
+    let (reader, mut writer) = client.split();
+    let first_error = async {
+        let mut lines = BufReader::new(reader).lines();
+        for _ in 0..200 * 6 {
+            let line = lines.next_line().await.unwrap().unwrap();
+            if line.starts_with('-') {
+                return Some(line);
+            }
+        }
+        None
+    };
+    let (error, written) = tokio::join!(first_error, writer.write_all(request.as_bytes()));
+    written.unwrap();
+    assert!(error.unwrap().starts_with("-ERR too many subscriptions"));
+    assert!(served.held_bytes() > MIB * 9 / 10, "{} bytes", served.held_bytes());
+}
+
+#[tokio::test]
+async fn tracking_prefixes_are_limited() {
+    let (_served, mut client) = connect(Limits::default()).await;
+    let prefixes: String = (1000..3000).map(|number| format!(" PREFIX {number}")).collect();
+    let request = format!("CLIENT TRACKING ON REDIRECT 1 BCAST{prefixes}\r\n");
+    exchange(&mut client, request.as_bytes(), "-ERR too many prefixes").await;
+}
