@@ -4,6 +4,7 @@
 //! throttled disk falls on both. Read the ratios; the absolute numbers are the machine's.
 
 mod compare;
+mod isolation;
 mod keys;
 mod load;
 mod moves;
@@ -36,6 +37,8 @@ enum Benchmark {
     Compare(compare::Arguments),
     /// What job queues and caches ask for, beside Redis: workers that wait, a group with many consumers, and a flush.
     Queues(queues::Arguments),
+    /// Well-behaved clients beside one that misbehaves: their throughput, their errors, and the memory of the nodes.
+    Isolation(isolation::Arguments),
     /// What nodes cost in rings of several sizes: idle, and when keys are deleted.
     Sizes(sizes::Arguments),
     /// Changes of a ring under load: what is moved beside the least possible, how fast, and what clients notice.
@@ -59,6 +62,7 @@ fn run(benchmark: Benchmark) -> anyhow::Result<()> {
     match benchmark {
         Benchmark::Moves(arguments) => moves::run(&arguments),
         Benchmark::Sessions(arguments) => sessions::run(&arguments),
+        Benchmark::Isolation(arguments) => isolation::run(&arguments),
         Benchmark::Sizes(arguments) => sizes::run(&arguments),
         Benchmark::Compare(arguments) => runtime()?.block_on(compare::run(&arguments)),
         Benchmark::Queues(arguments) => runtime()?.block_on(queues::run(&arguments)),

@@ -27,13 +27,22 @@ pub fn own_processor_time() -> anyhow::Result<Duration> {
 /// # Errors
 /// When one of them is gone.
 pub fn resident_bytes(pids: &[u32]) -> anyhow::Result<u64> {
-    let of_one = |pid: &u32| {
-        let status = std::fs::read_to_string(format!("/proc/{pid}/status")).context("reading resident memory")?;
-        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).context("no VmRSS")?;
-        let kilobytes = line.split_whitespace().next().and_then(|number| number.parse::<u64>().ok());
-        Ok(kilobytes.context("no number in VmRSS")? << 10)
-    };
-    pids.iter().map(of_one).sum()
+    pids.iter().map(|pid| memory_bytes(*pid, "VmRSS:")).sum()
+}
+
+/// The most memory that a process has had resident, in bytes.
+///
+/// # Errors
+/// When it is gone.
+pub fn peak_resident_bytes(pid: u32) -> anyhow::Result<u64> {
+    memory_bytes(pid, "VmHWM:")
+}
+
+fn memory_bytes(pid: u32, field: &str) -> anyhow::Result<u64> {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).context("reading resident memory")?;
+    let line = status.lines().find_map(|line| line.strip_prefix(field));
+    let kilobytes = line.and_then(|line| line.split_whitespace().next()?.parse::<u64>().ok());
+    Ok(kilobytes.with_context(|| format!("no number in {field}"))? << 10)
 }
 
 fn of_process(pid: &str) -> anyhow::Result<Duration> {

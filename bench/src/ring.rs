@@ -66,14 +66,19 @@ impl Ring {
         bytes_per_second_max: u64,
         insecure: bool,
     ) -> anyhow::Result<Self> {
-        std::fs::create_dir_all(&directory)?;
         let mut command = Command::new(node_program()?);
         command.arg("dev").arg("--dir").arg(&directory);
         command.args(["--nodes", &nodes.to_string(), "--resp-port", &port.to_string()]);
         command.args(["--replication-factor", &n.to_string(), "--partitions", &partitions.to_string()]);
         command.args(["--max-bytes-per-second", &bytes_per_second_max.to_string()]);
         command.args(insecure.then_some("--insecure"));
-        let mut supervisor = Process::start(&command, &directory.join("supervisor.log"))?;
+        Self::supervise(directory, &command)
+    }
+
+    /// Runs a command that starts `annulus-node dev` in the directory, and waits until the ring has settled.
+    pub fn supervise(directory: PathBuf, command: &Command) -> anyhow::Result<Self> {
+        std::fs::create_dir_all(&directory)?;
+        let mut supervisor = Process::start(command, &directory.join("supervisor.log"))?;
         supervisor.until_ready("the ring", || {
             let status = Self::status_in(&directory)?;
             ensure!(status.settled && status.nodes.iter().all(|node| node.answers), "it has not settled");
