@@ -105,8 +105,13 @@ pub fn claim_patch(
 /// `--cascade=orphan`.
 #[must_use]
 pub fn stayed_behind(cluster: &KeyValueCluster, object: &ObjectMeta) -> bool {
+    is_orphan(object) && label(object, CLUSTER) == Some(&cluster.name_any())
+}
+
+/// Whether the operator wrote an object that now has no controller.
+#[must_use]
+pub fn is_orphan(object: &ObjectMeta) -> bool {
     controller(object).is_none()
-        && label(object, CLUSTER) == Some(&cluster.name_any())
         && label(object, "app.kubernetes.io/managed-by").is_some_and(|manager| manager == FIELD_MANAGER)
 }
 

@@ -81,14 +81,22 @@ pub fn with_rules(before: &str, rules: &str) -> String {
     format!("user {} on {rules} {}", words().nth(1).unwrap_or_default(), hashes.join(" "))
 }
 
+/// The rules of a line.
+pub(super) fn rules_of(line: &str) -> impl Iterator<Item = &str> {
+    line.split(' ').skip(3).filter(|word| !word.starts_with('#'))
+}
+
+/// The namespace of a line's user.
+pub(super) fn namespace_of(line: &str) -> &str {
+    line.split([' ', '.']).nth(1).unwrap_or_default()
+}
+
 /// Whether the cluster still lets a user in with the line that nodes have.
 #[must_use]
 pub fn is_let_in(cluster: &KeyValueCluster, line: &str) -> bool {
-    let namespace = line.split([' ', '.']).nth(1).unwrap_or_default();
-    let mut rules = line.split(' ').skip(3).filter(|word| !word.starts_with('#'));
-    key_prefix(cluster, namespace).is_some_and(|prefix| {
+    key_prefix(cluster, namespace_of(line)).is_some_and(|prefix| {
         let is_kept = prefix.is_empty() || line.contains(KEPT_TO_A_PART);
-        is_kept && rules.all(|rule| keeps_to(prefix, rule) == Some(true))
+        is_kept && rules_of(line).all(|rule| keeps_to(prefix, rule) == Some(true))
     })
 }
 

@@ -4,6 +4,7 @@
 //! up, and none stays in a cluster.
 
 pub mod line;
+mod quota;
 pub(crate) mod round;
 mod status;
 

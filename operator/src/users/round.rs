@@ -1,6 +1,7 @@
 //! One look at the users of a cluster.
 
-use super::line::{is_let_in, is_same, line, rules, with_rules};
+use super::line::{is_let_in, is_same, line, namespace_of, rules, rules_of, with_rules};
+use super::quota::{UserFile, size};
 use super::{InForce, NotReady};
 use crate::api_server::explain;
 use crate::apply::{new_password, store};
@@ -15,9 +16,6 @@ use kube::{Api, Client, Resource, ResourceExt};
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Longest file for the nodes of a cluster, in bytes: room for some thousand users. It is in a Secret with the credentials of nodes, which
-/// ends at 1 MiB.
-const FILE_BYTES_MAX: usize = 256 << 10;
 /// The annotation of pods that names the file which was written last.
 const USERS: &str = "annulus.dev/users";
 
@@ -58,31 +56,7 @@ impl Round<'_> {
         let login_of = |line: &str| line.split(' ').nth(1).unwrap_or_default().to_owned();
         let before: BTreeMap<String, String> =
             before.lines().map(|line| (login_of(line), line.to_owned())).collect();
-        let is_unread = |login: &str| login.split_once('.').is_some_and(|(of, _)| self.unread.contains(of));
-        let mut lines = before.clone();
-        lines.retain(|login, line| is_unread(login) && is_let_in(self.cluster, line));
-
-        let mut told = Vec::new();
-        for user in users {
-            let login = build::login(&user);
-            let before = before.get(&login);
-            let room = FILE_BYTES_MAX.saturating_sub(lines.values().map(String::len).sum());
-            let line = self.line(&user, &authorities, before).await;
-            let line = line.and_then(|line| if line.len() < room { Ok(line) } else { Err(NotReady::TooMany) });
-            let is_same = line.as_ref().is_ok_and(|line| before.is_some_and(|before| is_same(before, line)));
-            let (line, why) = match line {
-                Ok(line) => (Some(line), None),
-                // Its Secret may be in order again soon. Until then the password from before works.
-                Err(why @ NotReady::Failed { .. }) => {
-                    let rules = rules(self.cluster, &user).ok();
-                    (before.zip(rules).map(|(before, rules)| with_rules(before, &rules)), Some(why))
-                }
-                Err(why) => (None, Some(why)),
-            };
-            lines.extend(line.map(|line| (login, line)));
-            told.push((user, why, is_same));
-        }
-        let file = lines.into_values().map(|line| line + "\n").collect::<String>();
+        let (file, told) = self.file(users, &authorities, &before).await;
         let fingerprint = build::sha256(&file);
         let waits = !file.is_empty() && self.in_force.file.as_ref() != Some(&fingerprint);
         if file != text(&peers, build::USERS_KEY) {
@@ -103,6 +77,57 @@ impl Round<'_> {
         Ok(Found { verdicts: told.into_iter().filter_map(verdict).collect(), waits })
     }
 
+    /// Builds the nodes' file. `before`: its present lines, by login. Also returns each user with the reason why it does not work, and whether
+    /// its line is unchanged.
+    async fn file(
+        &self,
+        users: Vec<KeyValueUser>,
+        authorities: &str,
+        before: &BTreeMap<String, String>,
+    ) -> (String, Vec<(KeyValueUser, Option<NotReady>, bool)>) {
+        let mut file = UserFile::new(self.cluster);
+        for (login, line) in before {
+            if self.unread.contains(namespace_of(line)) && is_let_in(self.cluster, line) {
+                file.set(login, line.clone());
+            }
+        }
+        let (mut told, mut growing) = (Vec::new(), Vec::new());
+        for user in users {
+            let login = build::login(&user);
+            let before = before.get(&login);
+            let line = self.line(&user, authorities, before).await;
+            let is_same = line.as_ref().is_ok_and(|line| before.is_some_and(|before| is_same(before, line)));
+            let (line, why) = match line {
+                Ok(line) => (Some(line), None),
+                // Its Secret may be in order again soon. Until then the password from before works.
+                Err(why @ NotReady::Failed { .. }) => {
+                    let rules = rules(self.cluster, &user).ok();
+                    (before.zip(rules).map(|(before, rules)| with_rules(before, &rules)), Some(why))
+                }
+                Err(why) => (None, Some(why)),
+            };
+            match (line, before) {
+                (Some(line), Some(before)) if size(&line) <= size(before) => file.set(&login, line),
+                (Some(line), before) => {
+                    // If the new rules do not fit, those in force stay, with the present password.
+                    if let Some(before) = before.filter(|before| is_let_in(self.cluster, before)) {
+                        file.set(&login, with_rules(&line, &rules_of(before).collect::<Vec<_>>().join(" ")));
+                    }
+                    growing.push((told.len(), login, line));
+                }
+                (None, _) => {}
+            }
+            told.push((user, why, is_same));
+        }
+        // Only now, when all users in force have their lines.
+        for (index, login, line) in growing {
+            if !file.grow(&login, line) {
+                told[index].1.get_or_insert(NotReady::TooMany);
+            }
+        }
+        (file.into_text(), told)
+    }
+
     /// Makes sure that a user has its Secret, and returns what nodes are told of it.
     async fn line(
         &self,
@@ -110,11 +135,16 @@ impl Round<'_> {
         authorities: &str,
         before: Option<&String>,
     ) -> Result<String, NotReady> {
+        // A finalizer may hold the object for any length of time.
+        if user.metadata.deletion_timestamp.is_some() {
+            return Err(NotReady::Terminating);
+        }
         let rules = rules(self.cluster, user)?;
         let (api, secret) = (self.secrets(user), build::key_value_user_secret_name(user));
         let failed = |error: kube::Error| NotReady::Failed { secret: secret.clone(), why: explain(&error) };
         let found = api.get_opt(&secret).await.map_err(failed)?;
-        if let Some(found) = found.as_ref().filter(|found| !ownership::controls(user, found.meta())) {
+        let is_controlled = |found: &Secret| ownership::controls(user, found.meta());
+        if let Some(found) = found.as_ref().filter(|found| !is_controlled(found) && !is_orphan_of(user, found)) {
             let foreign = ownership::foreign(user, "Secret", found.meta());
             // Kubernetes removes that of an earlier user of this name.
             return Err(if foreign.leaves {
@@ -128,8 +158,14 @@ impl Round<'_> {
         let password = found.as_ref().map(|found| text(found, "password")).filter(is_ours);
         let password = password.unwrap_or_else(new_password);
         let mut wanted = build::key_value_user_secret(self.cluster, user, &password, authorities);
-        if found.as_ref().is_none_or(|found| found.data != wanted.data) {
-            wanted.metadata.resource_version = found.as_ref().and_then(ResourceExt::resource_version);
+        if let Some(found) = &found {
+            // Labels and annotations that others have added stay.
+            wanted = Secret { data: wanted.data, ..found.clone() };
+            if !is_controlled(found) {
+                wanted.owner_references_mut().extend(user.controller_owner_ref(&()));
+            }
+        }
+        if found.as_ref() != Some(&wanted) {
             store(&api, &wanted).await.map_err(failed)?;
         }
         let set_at = found.and_then(|found| found.creation_timestamp()).map_or(self.now, |time| time.0);
@@ -156,6 +192,13 @@ impl Round<'_> {
     fn secrets(&self, beside: &impl ResourceExt) -> Api<Secret> {
         Api::namespaced(self.client.clone(), &beside.namespace().unwrap_or_default())
     }
+}
+
+/// Whether the operator wrote a Secret for this login and it has lost its owner, as in a restore from a backup.
+fn is_orphan_of(user: &KeyValueUser, secret: &Secret) -> bool {
+    ownership::is_orphan(secret.meta())
+        && secret.metadata.deletion_timestamp.is_none()
+        && text(secret, "user") == build::login(user)
 }
 
 /// Whether the status of a user is about its present spec.

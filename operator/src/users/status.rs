@@ -60,9 +60,14 @@ pub enum NotReady {
         /// What the API server says.
         why: String,
     },
-    /// There is no room for it.
-    #[error("the rules of all users of the cluster are too long together; delete users, or shorten their rules")]
+    /// Its namespace has no room for its rules.
+    #[error(
+        "the rules of this namespace's users exceed its share of the cluster; delete users or shorten their rules. Until then, the user keeps the rules that were in force, if any"
+    )]
     TooMany,
+    /// It is being deleted.
+    #[error("the user is being deleted, and nodes revoke it within two minutes")]
+    Terminating,
     /// Nodes do not use it yet.
     #[error("nodes let it in within two minutes, once all of them are of a release that knows KeyValueUsers")]
     Pending,
@@ -92,6 +97,7 @@ impl NotReady {
             Self::Foreign { .. } => "ObjectNotOwned",
             Self::Failed { .. } => "ActionFailed",
             Self::TooMany => "TooManyUsers",
+            Self::Terminating => "Terminating",
             Self::Pending => "Pending",
         }
     }

@@ -201,6 +201,83 @@ async fn what_is_not_known_stays_as_it_is() {
     assert_eq!(stage.nodes_read(), "", "there are no users any more");
 }
 
+/// Rules of about 4,000 characters.
+fn long_rules() -> String {
+    format!("~shop:{} +@all", "x".repeat(3980))
+}
+
+#[tokio::test]
+async fn one_namespace_cannot_displace_the_users_of_another() {
+    let mut stage = Stage::new();
+    stage.cluster["spec"]["auth"]["namespaces"].as_array_mut().unwrap().push(json!({"name": "team-b"}));
+    for number in 0..66 {
+        stage.add("team-a", &format!("user-{number}"), "~shop:* +@all");
+    }
+    stage.add("team-b", "web", &long_rules());
+    stage.look().await;
+    let before = stage.nodes_read();
+    for user in &mut stage.users[..66] {
+        user["spec"]["rules"] = json!(long_rules());
+        user["metadata"]["generation"] = json!(2);
+    }
+    stage.look().await;
+    let (after, reasons) = (stage.nodes_read(), stage.look().await);
+    assert_eq!([&reasons[0], &reasons[65], &reasons[66]], ["InForce", "TooManyUsers", "InForce"]);
+    assert!(after.len() <= 256 << 10, "{} bytes", after.len());
+    assert_eq!(after.lines().count(), 67, "no user in force is dropped");
+    let line_of = |file: &str, login: &str| file.lines().find(|line| line.contains(login)).unwrap().to_owned();
+    for login in ["team-a.user-65 ", "team-b.web "] {
+        assert_eq!(line_of(&after, login), line_of(&before, login));
+    }
+
+    // The other namespace still has its share, and a refused user can still change its password.
+    stage.add("team-b", "new", &long_rules());
+    stage.add("team-a", "new", &long_rules());
+    stage.server.remove("/api/v1/namespaces/team-a/secrets/user-65-kvuser");
+    stage.look().await;
+    let (file, reasons) = (stage.nodes_read(), stage.look().await);
+    assert_eq!(reasons[67..], ["InForce", "TooManyUsers"]);
+    assert!(line_of(&file, "team-a.user-65 ").contains(&sha256(&stage.password("team-a", "user-65"))));
+}
+
+#[tokio::test]
+async fn a_user_is_revoked_when_its_deletion_starts() {
+    let mut stage = Stage::new();
+    stage.add("team-a", "shop", "~shop:* +@all");
+    stage.look().await;
+    assert!(stage.nodes_read().contains("team-a.shop"));
+    stage.users[0]["metadata"]["finalizers"] = json!(["example.com/hold"]);
+    stage.users[0]["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
+    assert_eq!(stage.look().await, ["Terminating"]);
+    assert_eq!(stage.nodes_read(), "");
+}
+
+/// As after a restore by Velero, which removes owner references and gives the user a new UID.
+#[tokio::test]
+async fn a_secret_without_an_owner_is_adopted_with_its_password() {
+    let mut stage = Stage::new();
+    stage.add("team-a", "shop", "~shop:* +@all");
+    stage.look().await;
+    let (file, password) = (stage.nodes_read(), stage.password("team-a", "shop"));
+    let path = "/api/v1/namespaces/team-a/secrets/shop-kvuser";
+    let mut restored = stage.server.get(path);
+    restored["metadata"]["ownerReferences"].take();
+    restored["metadata"]["labels"]["velero.io/restore-name"] = json!("one");
+    stage.server.insert(path, restored.clone());
+    stage.users[0]["metadata"]["uid"] = json!("restored");
+    assert_eq!(stage.look().await, ["InForce"]);
+    assert_eq!((stage.nodes_read(), stage.password("team-a", "shop")), (file, password));
+    let adopted = stage.server.get(path);
+    assert_eq!(adopted["metadata"]["ownerReferences"][0]["uid"], "restored");
+    assert_eq!(adopted["metadata"]["labels"], restored["metadata"]["labels"]);
+
+    // The Secret of another login is not adopted, even with the operator's label.
+    restored["data"]["user"] = json!(ByteString(b"team-b.shop".to_vec()));
+    stage.server.insert(path, restored.clone());
+    assert_eq!(stage.look().await, ["ObjectNotOwned"]);
+    assert_eq!(stage.server.get(path), restored);
+}
+
 fn user(namespace: &str, rules: &str) -> KeyValueUser {
     serde_json::from_value(json!({
         "apiVersion": "annulus.dev/v1alpha1", "kind": "KeyValueUser",

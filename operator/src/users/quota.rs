@@ -1,0 +1,64 @@
+//! Divides the nodes' file of users among namespaces. Pure.
+//!
+//! Half of the file is reserved, in equal shares, for the namespaces that the cluster admits. What a namespace needs beyond its share comes
+//! from the other half, a common pool. Only growth is refused, so a user in force never loses its line to another.
+
+use super::line::namespace_of;
+use crate::crd::KeyValueCluster;
+use kube::ResourceExt;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Size of the reserved half, and of the pool, in bytes. Both together hold more than a thousand users.
+const HALF_BYTES: usize = 128 << 10;
+/// Shares shrink when namespaces are added, while users in force stay. The file does not grow beyond this even then, in bytes: it is in the
+/// Secret with the nodes' credentials, which is limited to 1 MiB.
+const FILE_BYTES_MAX: usize = 3 * HALF_BYTES;
+
+/// The lines of the file, and what each namespace uses of it.
+pub(super) struct UserFile {
+    share_bytes: usize,
+    /// By login.
+    lines: BTreeMap<String, String>,
+    /// By namespace.
+    used_bytes: BTreeMap<String, usize>,
+}
+
+/// What a line counts as. The previous password is free, so that a password can always be changed.
+pub(super) fn size(line: &str) -> usize {
+    line.match_indices(" #").nth(1).map_or(line.len(), |(end, _)| end) + 1
+}
+
+impl UserFile {
+    /// An empty file.
+    pub(super) fn new(cluster: &KeyValueCluster) -> Self {
+        let admitted = cluster.spec.auth.iter().flat_map(|auth| &auth.namespaces).map(|other| other.name.clone());
+        let namespaces: BTreeSet<String> = admitted.chain([cluster.namespace().unwrap_or_default()]).collect();
+        Self { share_bytes: HALF_BYTES / namespaces.len(), lines: BTreeMap::new(), used_bytes: BTreeMap::new() }
+    }
+
+    /// Sets a user's line regardless of the quota.
+    pub(super) fn set(&mut self, login: &str, line: String) {
+        let used = self.used_bytes.entry(namespace_of(&line).to_owned()).or_default();
+        *used += size(&line);
+        *used -= self.lines.insert(login.to_owned(), line).map_or(0, |before| size(&before));
+    }
+
+    /// Sets a user's line if its namespace has room for it. Returns whether it had.
+    pub(super) fn grow(&mut self, login: &str, line: String) -> bool {
+        let growth = size(&line).saturating_sub(self.lines.get(login).map_or(0, |before| size(before)));
+        let used = self.used_bytes.get(namespace_of(&line)).copied().unwrap_or(0);
+        let excess = |used: usize| used.saturating_sub(self.share_bytes);
+        let pool_used: usize = self.used_bytes.values().copied().map(excess).sum();
+        let from_pool = excess(used + growth) - excess(used);
+        let fits = (from_pool == 0 || pool_used + from_pool <= HALF_BYTES)
+            && self.used_bytes.values().sum::<usize>() + growth <= FILE_BYTES_MAX;
+        if fits {
+            self.set(login, line);
+        }
+        fits
+    }
+
+    pub(super) fn into_text(self) -> String {
+        self.lines.into_values().map(|line| line + "\n").collect()
+    }
+}
