@@ -29,9 +29,10 @@ const WAVE_OBJECTS_MAX: usize = 16 * OBJECTS_MAX;
 const WAVE_KEY_BYTES_MAX: usize = 2 << 20;
 /// Maximum cost of scanning them, so that large values are freed soon after they are found: about 128 MiB.
 const WAVE_UNITS_MAX: i64 = 65_536;
-/// Waves are sized to take about this long. Every replica reads each object three times, so on a slow disk or a busy CPU the largest
-/// wave would stall the replicas and time out, and all its work would be repeated.
-const WAVE_DURATION: Duration = Duration::from_secs(4);
+/// Waves grow while they take less than the first of these times, and shrink above the second. Small waves fall behind busy clients,
+/// because each stage waits its turn at every replica. But every replica reads each object three times, so on a slow disk or CPU the
+/// largest wave would stall the replicas and time out, and all its work would be repeated.
+const WAVE_DURATION: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(22));
 /// Maximum memory for objects that wait for removal, and the memory for each besides its key.
 const QUEUE_BYTES_MAX: usize = 8 << 20;
 const QUEUED_OVERHEAD_BYTES: usize = 160;
@@ -121,8 +122,8 @@ impl Wave {
 /// The size of the next wave, after one of `objects` objects took a time, or failed (`None`).
 fn next_wave_objects(current: usize, objects: usize, took: Option<Duration>) -> usize {
     let next = match took {
-        Some(took) if took < WAVE_DURATION / 2 => current.max(2 * objects),
-        Some(took) if took < WAVE_DURATION * 2 => current,
+        Some(took) if took < WAVE_DURATION.0 => current.max(2 * objects),
+        Some(took) if took < WAVE_DURATION.1 => current,
         // A small wave is slow when it waits for those of other nodes.
         Some(_) if objects < OBJECTS_MAX => current,
         _ => current / 2,
@@ -147,7 +148,7 @@ impl<'a> Remover<'a> {
             budget,
             queued: BTreeMap::new(),
             wave,
-            wave_objects: 2 * OBJECTS_MAX,
+            wave_objects: 4 * OBJECTS_MAX,
             started_ms,
             deletions_announced_ms: BTreeMap::new(),
         }
@@ -340,8 +341,8 @@ mod tests {
         let next = |current, objects, seconds: Option<u64>| {
             next_wave_objects(current, objects, seconds.map(Duration::from_secs))
         };
-        assert_eq!([1, 4, 9].map(|seconds| next(4096, 4096, Some(seconds))), [8192, 4096, 2048]);
-        assert_eq!([1, 9].map(|seconds| next(4096, 10, Some(seconds))), [4096; 2], "a small wave shows nothing");
+        assert_eq!([1, 15, 25].map(|seconds| next(4096, 4096, Some(seconds))), [8192, 4096, 2048]);
+        assert_eq!([1, 25].map(|seconds| next(4096, 10, Some(seconds))), [4096; 2], "a small wave shows nothing");
         assert_eq!([next(4096, 4096, None), next(OBJECTS_MAX, 10, None)], [2048, OBJECTS_MAX]);
         assert_eq!(next(WAVE_OBJECTS_MAX, WAVE_OBJECTS_MAX, Some(0)), WAVE_OBJECTS_MAX);
     }
