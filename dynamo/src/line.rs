@@ -16,8 +16,6 @@ pub const TURN_MS: u64 = 100;
 pub struct Line<T> {
     /// By when they began to wait, in milliseconds since 1970.
     waiting: BTreeMap<(u64, T), Waiting>,
-    /// Hash of what the key held when somebody was called last.
-    called_for: Option<u64>,
     /// Hash of what the key held when somebody was called who found nothing to take in it: nobody is called for that again.
     in_vain: Option<u64>,
     /// Whether somebody was called since it was last looked for who has left.
@@ -29,6 +27,8 @@ pub struct Line<T> {
 struct Waiting {
     entered_ms: u64,
     called_ms: Option<u64>,
+    /// Hash of the key's object when the client was woken.
+    called_for: Option<u64>,
     /// Whether it has come to take something since.
     has_come: bool,
 }
@@ -50,7 +50,7 @@ impl<T> Line<T> {
     /// A line in which one who was called has so much time.
     #[must_use]
     pub fn with_turns_of(turn_ms: u64) -> Self {
-        Self { waiting: BTreeMap::new(), called_for: None, in_vain: None, has_called: false, turn_ms }
+        Self { waiting: BTreeMap::new(), in_vain: None, has_called: false, turn_ms }
     }
 }
 
@@ -58,9 +58,7 @@ impl<T: Ord + Clone> Line<T> {
     /// A client waits, or goes on waiting.
     pub fn enter(&mut self, since_ms: u64, who: T, now_ms: u64) {
         let before = self.waiting.insert((since_ms, who), Waiting { entered_ms: now_ms, ..Waiting::default() });
-        if before.is_some_and(|before| before.called_ms.is_some()) {
-            self.in_vain = self.called_for;
-        }
+        self.in_vain = before.and_then(|before| before.called_for).or(self.in_vain);
     }
 
     /// A client has taken something, or gives up.
@@ -85,14 +83,13 @@ impl<T: Ord + Clone> Line<T> {
             }
             left -= 1;
             if waiting.called_ms.is_none() {
-                waiting.called_ms = Some(now_ms);
+                (waiting.called_ms, waiting.called_for) = (Some(now_ms), Some(held));
                 called.push(place.1.clone());
             }
         }
         for place in gone {
             self.waiting.remove(&place);
         }
-        self.called_for = Some(held);
         self.has_called |= !called.is_empty();
         called
     }
@@ -164,6 +161,17 @@ mod tests {
         line.enter(20, "b", 50);
         assert!(line.call(1, 4, 51).is_empty());
         assert_eq!(line.call(1, 5, 52), ["b"]);
+    }
+
+    /// A pipeline of RPUSH, LPOP and RPUSH, while the client is on its way to the first job.
+    #[test]
+    fn a_client_that_missed_one_job_is_woken_for_the_next() {
+        let mut line = Line::default();
+        line.enter(10, "a", 10);
+        assert_eq!(line.call(1, 1, 20), ["a"]);
+        assert!(line.call(0, 2, 21).is_empty() && line.call(1, 3, 22).is_empty());
+        line.enter(10, "a", 23);
+        assert_eq!(line.call(1, 3, 24), ["a"]);
     }
 
     #[test]
