@@ -25,6 +25,8 @@ pub(crate) struct Pinned {
     pub(crate) bytes: usize,
     /// The part that no other connection refers to. A message is stored once for all its subscribers.
     pub(crate) private_bytes: usize,
+    /// All that the connection has sent and received so far.
+    pub(crate) transferred_bytes: u64,
 }
 
 /// Tracks the connections that pin memory, and selects those to close.
@@ -50,8 +52,10 @@ struct Registry {
 #[derive(Debug)]
 struct Entry {
     pinned: Pinned,
-    /// Since when it has pinned memory without interruption.
+    /// Start of its grace period.
     since: Instant,
+    /// [`Pinned::transferred_bytes`] at that time.
+    transferred_before: u64,
     signal: Arc<Signal>,
 }
 
@@ -129,7 +133,8 @@ impl Registry {
 }
 
 impl Candidate {
-    /// Reports what the connection pins now. The grace period restarts whenever that is next to nothing.
+    /// Reports what the connection pins now. The grace period restarts whenever that is next to nothing, and whenever the client has
+    /// transferred a quarter of it: a client that is busy is not stalled.
     pub(crate) fn pin(&self, pinned: Pinned) {
         let is_listed = pinned.bytes > EXEMPT_BYTES_MAX;
         if !is_listed && !self.is_listed.load(Relaxed) {
@@ -142,8 +147,14 @@ impl Candidate {
         if !is_listed || self.signal.is_evicted.load(SeqCst) {
             return;
         }
-        let since = before.map_or_else(Instant::now, |before| before.since);
-        registry.entries.insert(self.id, Entry { pinned, since, signal: self.signal.clone() });
+        let progress_min = pinned.bytes as u64 / 4;
+        let (since, transferred_before) = match before {
+            Some(entry) if pinned.transferred_bytes < entry.transferred_before + progress_min => {
+                (entry.since, entry.transferred_before)
+            }
+            _ => (Instant::now(), pinned.transferred_bytes),
+        };
+        registry.entries.insert(self.id, Entry { pinned, since, transferred_before, signal: self.signal.clone() });
         registry.private_bytes += pinned.private_bytes;
         if registry.private_bytes > self.evictor.private_bytes_max {
             registry.evict_down_to(self.evictor.private_bytes_max, |entry| entry.pinned.private_bytes);
@@ -176,7 +187,7 @@ mod tests {
     }
 
     fn private(mebibytes: usize) -> Pinned {
-        Pinned { bytes: mebibytes * MIB, private_bytes: mebibytes * MIB }
+        Pinned { bytes: mebibytes * MIB, private_bytes: mebibytes * MIB, transferred_bytes: 0 }
     }
 
     fn pinning(evictor: &Arc<Evictor>, pinned: Pinned) -> Candidate {
@@ -207,9 +218,20 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn a_client_that_reads_quickly_is_not_stalled() {
+        let evictor = evictor();
+        let [quick, slow] = [40, 30].map(|size| pinning(&evictor, private(size)));
+        advance(evictor.grace_period).await;
+        quick.pin(Pinned { transferred_bytes: 10 << 20, ..private(40) });
+        slow.pin(Pinned { transferred_bytes: 1 << 20, ..private(30) });
+        evictor.reclaim();
+        assert_eq!([&quick, &slow].map(is_evicted), [false, true]);
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn far_above_the_bound_there_is_no_grace_period_except_for_shared_messages() {
         let evictor = evictor();
-        let subscriber = pinning(&evictor, Pinned { bytes: 500 * MIB, private_bytes: 0 });
+        let subscriber = pinning(&evictor, Pinned { bytes: 500 * MIB, private_bytes: 0, transferred_bytes: 0 });
         let [large, small] = [100, 32].map(|size| pinning(&evictor, private(size)));
         assert!(!is_evicted(&large));
         small.pin(private(33));

@@ -154,7 +154,7 @@ impl Account {
     pub fn change_unread(&self, before: usize, after: usize) {
         let mut bytes = self.unread_bytes.lock();
         *bytes = *bytes + after - before;
-        self.candidate.pin(Pinned { bytes: *bytes, private_bytes: *bytes });
+        self.candidate.pin(Pinned { bytes: *bytes, private_bytes: *bytes, transferred_bytes: 0 });
     }
 
     /// Whether the connection has to close because others need its memory. If not, its task is woken when it has to.

@@ -87,12 +87,12 @@ impl<IO: ClientIo> Connection<'_, IO> {
 
     /// Updates the estimate and the window after a command that returns data. An error says nothing about the size of the data.
     pub(super) fn observe_reply(&mut self, reply: &Reply) {
+        self.budget.window = (self.budget.window + 1).min(self.server.memory.window_max());
         if reply.is_error() {
             return;
         }
         let (bytes, typical_bytes) = (reply.bytes(), self.budget.typical_bytes.unwrap_or(0));
         self.budget.typical_bytes = Some(bytes.max(typical_bytes - typical_bytes / 64));
-        self.budget.window = (self.budget.window + 1).min(self.server.memory.window_max());
         self.server.memory.replied(bytes);
     }
 
@@ -186,19 +186,20 @@ impl<IO: ClientIo> Connection<'_, IO> {
     /// Reports the memory that only the client can release. `own_bytes`: everything except replies and messages.
     fn report_pinned(&self, own_bytes: usize, message_bytes: usize) {
         let (memory, candidate) = (&self.server.memory, &self.budget.candidate);
+        let transferred_bytes = self.input.received + self.replies.sent;
         let is_blocked = self.order.is_exclusive && self.client.is_blocked();
         if self.replies.output.bytes() > 0 || is_blocked {
             let reply_bytes = self.replies.bytes();
             let private_replies = if self.session.subscriptions.is_empty() { reply_bytes } else { 0 };
             let bytes = own_bytes + reply_bytes + message_bytes;
-            return candidate.pin(Pinned { bytes, private_bytes: own_bytes + private_replies });
+            return candidate.pin(Pinned { bytes, private_bytes: own_bytes + private_replies, transferred_bytes });
         }
         let mut bytes = self.session_bytes();
         let incomplete_bytes = self.input.parser.held_bytes();
         if incomplete_bytes > 0 && !self.is_held_up() {
             bytes += incomplete_bytes;
         }
-        candidate.pin(Pinned { bytes, private_bytes: bytes });
+        candidate.pin(Pinned { bytes, private_bytes: bytes, transferred_bytes });
         // This client reads its replies, and what others pin has shrunk its share.
         if memory.is_nearly_full() && self.is_held_up() {
             memory.evictor.reclaim();
