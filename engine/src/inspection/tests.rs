@@ -180,9 +180,16 @@ fn older_journals_are_read_too() {
     let engine = open(&directory).unwrap();
     // It stays in memory, and keeps all journals.
     engine.commit(&[put(Space::Hints, 1, 20)]).unwrap();
+    // The maintenance thread would flush it to delete the journals, so the test stops that thread and flushes only the data.
+    let store = engine.store();
+    store.lifecycle.close();
     let mut key = 0;
     while journals(&directory).unwrap().len() < 4 {
         engine.commit(&[put(Space::Data, key, 8 << 20)]).unwrap();
+        if key % 3 == 2 {
+            assert!(store.flush(store.space(Space::Data)).unwrap());
+            store.release().unwrap();
+        }
         key += 1;
         assert!(key < 100, "no new journal is begun");
     }
