@@ -211,11 +211,12 @@ spec:
                 type: object
               dataLevel:
                 description: |-
-                  Level of the stored data, which is never lowered, and which nodes of earlier releases cannot read. 2: collections as large as the
-                  disks. 3: fields of hashes that expire by themselves. 4: notes on commands that are under way between
-                  hash slots, and few bytes beside each value. Absent: the newest for a new cluster, and what it has for one that was upgraded.
+                  Format level of the stored data. It is never lowered, and nodes of earlier releases cannot read a higher level than theirs. 2:
+                  collections as large as the disks. 3: expiry of hash fields. 4: records of commands in flight between hash slots, and bounded
+                  metadata for each key. 5: storage in shards, which frees disk space even on a full disk. Default: the newest level for a new
+                  cluster; an upgraded cluster keeps its level.
                 format: int32
-                maximum: 4.0
+                maximum: 5.0
                 minimum: 1.0
                 nullable: true
                 type: integer
