@@ -204,6 +204,8 @@ pub fn offered(ring: &Ring) -> anyhow::Result<BTreeSet<String>> {
     let fields = information.lines().filter_map(|line| line.split_once(':')).map(|(name, _)| name);
     let of_commands = ["cmdstat_", "errorstat_", "latency_"];
     let fields = fields.filter(|name| !of_commands.iter().any(|prefix| name.starts_with(prefix)));
+    // A database is listed only while it has keys, and only the first has some in every ring.
+    let fields = fields.filter(|name| *name == "db0" || !name.starts_with("db"));
     lines.extend(fields.map(|name| format!("INFO {name}")));
     Ok(lines)
 }
