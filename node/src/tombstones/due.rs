@@ -281,7 +281,7 @@ impl<'a> DueScanner<'a> {
     }
 }
 
-/// The number of replicas of a key. A node collects for one in so many of its objects.
+/// The number of replicas of a key, n. A node collects for 1/n of its objects.
 fn replicas(installed: &Installed) -> u64 {
     installed.view.ring().partitions.first().map_or(1, |placement| placement.preference.len().max(1) as u64)
 }

@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 
 const PAGE_ITEMS: usize = 1024;
 const PAGE_BYTES: usize = 2 << 20;
-/// Scanning an object costs one unit, and one more for each so many bytes.
+/// Scanning an object costs one unit, plus its size divided by this.
 const UNIT_BYTES: usize = 2048;
 /// Units that a round may scan without finding any work.
 const ROUND_UNITS: i64 = 32_768;
