@@ -18,7 +18,7 @@ TEST := cargo test --workspace --locked
 
 # Clippy compiles what it checks: with it as the compiler, lint and tests are one build and not two. It leaves out some
 # optimisations, so what people use, and what figures are measured with, is compiled by rustc.
-TESTS := test test-system test-all ci check lint rustdoc unit unit-system documentation page reference sim sim-short soak faults faults-short upgrade life e2e compat fuzz crds bench-short release-check
+TESTS := test test-system test-all ci check lint rustdoc unit unit-system documentation page reference sim sim-short soak faults faults-short linearizability linearizability-short upgrade life e2e compat fuzz crds bench-short release-check
 $(TESTS): export RUSTC_WORKSPACE_WRAPPER := $(CURDIR)/tests/rustc.sh
 # CI builds once, and needs nothing that speeds up the next build or a debugger. Fewer units mean less work, but for more processors
 # than two also less at a time.
@@ -82,7 +82,7 @@ rustdoc: ## Rustdoc has nothing to say of libraries
 	RUSTDOC='$(CURDIR)/tests/rustdoc.sh' $(TEST) --quiet --doc --no-fail-fast
 
 .PHONY: scripts
-scripts: ## Shellcheck and ruff have nothing to say
+scripts: ## Shellcheck, ruff, gofmt and go vet find nothing, and the unit tests in Go pass
 	tests/scripts.sh
 
 .PHONY: docs
@@ -181,6 +181,19 @@ faults-planted: ## Nodes with known bugs in them lose power, hang and go back in
 		--node '$(CARGO_TARGET_DIR)/planted/debug/annulus-node'
 	'$(CARGO_TARGET_DIR)/debug/annulus-faults' dots-rolled-back --planted dot-reuse-after-volume-loss \
 		--node '$(CARGO_TARGET_DIR)/planted/debug/annulus-node'
+
+# A node program to check instead of this checkout's, and flags of the checker: see tests/checker/README.md.
+NODE_PROGRAM ?=
+CHECKER_FLAGS ?=
+
+.PHONY: linearizability
+linearizability: ## Check histories of five real nodes under faults with Porcupine: MINUTES=10
+	$(if $(NODE_PROGRAM),,$(BUILD) -q --bin annulus-node)
+	tests/checker/run.sh -node '$(or $(NODE_PROGRAM),$(CARGO_TARGET_DIR)/debug/annulus-node)' -minutes $(MINUTES) $(CHECKER_FLAGS)
+
+.PHONY: linearizability-short
+linearizability-short: ## Its shortest run: both controls, and each kind of fault
+	$(MAKE) --no-print-directory linearizability MINUTES=0
 
 # A release, by its commit.
 COMMIT ?= 5a736ee

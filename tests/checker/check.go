@@ -1,0 +1,89 @@
+package main
+
+import (
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/anishathalye/porcupine"
+)
+
+// anomaly is a deviation from linearizability that a run can be told to tolerate. README.md defines each.
+type anomaly string
+
+const (
+	earlyRead anomaly = "early-read"
+	tornMGET  anomaly = "torn-mget"
+)
+
+// verdict is the result of checking one history.
+type verdict struct {
+	result porcupine.CheckResult
+	// anomalies are those without which the history would be illegal.
+	anomalies []anomaly
+	// culprit is the view that is illegal or inconclusive, or else the one that needs the anomalies.
+	culprit history
+}
+
+// checker checks histories.
+type checker struct {
+	tolerated []anomaly
+	timeout   time.Duration
+}
+
+// check tries plain linearizability first, so that each use of a tolerated anomaly is counted.
+func (c checker) check(h history) verdict {
+	h = h.without(func(op operation) bool { return op.outcome == refused })
+	result := c.search(h, false)
+	if result == porcupine.Ok {
+		return verdict{result: result}
+	}
+	views, found := []history{h}, verdict{result: porcupine.Ok, culprit: h}
+	if whole := h.without(h.isTornByPendingMSET); len(whole) < len(h) && slices.Contains(c.tolerated, tornMGET) {
+		views = []history{whole, h.ofKey(0), h.ofKey(1)}
+		found.anomalies = append(found.anomalies, tornMGET)
+	}
+	for _, view := range views {
+		if len(views) > 1 {
+			result = c.search(view, false)
+		}
+		if result != porcupine.Ok && slices.Contains(c.tolerated, earlyRead) {
+			result = c.search(view, true)
+			if !slices.Contains(found.anomalies, earlyRead) {
+				found.anomalies, found.culprit = append(found.anomalies, earlyRead), view
+			}
+		}
+		if result != porcupine.Ok {
+			return verdict{result: result, culprit: view}
+		}
+	}
+	return found
+}
+
+func (c checker) search(h history, allowsEarlyReads bool) porcupine.CheckResult {
+	return porcupine.CheckOperationsTimeout(model, steps(h, allowsEarlyReads), c.timeout)
+}
+
+// isTornByPendingMSET reports whether op is an MGET with two different values, one of which is from an MSET that had not been
+// acknowledged when the MGET was sent.
+func (h history) isTornByPendingMSET(op operation) bool {
+	values := strings.Split(op.reply, separator)
+	return op.command == mget && len(values) == 2 && slices.ContainsFunc(h, func(write operation) bool {
+		return write.command == mset && slices.Contains(values, write.argument) && write.deadline() >= op.call
+	})
+}
+
+// ofKey is the history of one of the two keys of an MSET.
+func (h history) ofKey(index int) history {
+	view := slices.Clone(h)
+	for i, op := range view {
+		switch op.command {
+		case mset:
+			view[i].command = set
+		case mget:
+			values := strings.Split(op.reply, separator)
+			view[i].command, view[i].reply = get, values[index%len(values)]
+		}
+	}
+	return view
+}

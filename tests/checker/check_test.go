@@ -1,0 +1,229 @@
+package main
+
+import (
+	"math/rand/v2"
+	"slices"
+	"strconv"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/anishathalye/porcupine"
+)
+
+var (
+	strict  = checker{timeout: time.Minute}
+	lenient = checker{[]anomaly{earlyRead, tornMGET}, time.Minute}
+)
+
+// parse reads operations such as "1-4 SET 5 OK; 2-3 GET nil": call and return, command, argument if any, and reply.
+// The reply "?" is an unknown outcome, and "!" a refusal.
+func parse(text string) history {
+	var h history
+	for line := range strings.SplitSeq(text, ";") {
+		words := strings.Fields(line)
+		from, to, _ := strings.Cut(words[0], "-")
+		call, _ := strconv.Atoi(from)
+		ret, _ := strconv.Atoi(to)
+		op := operation{call: time.Duration(call), ret: time.Duration(ret), reply: strings.ReplaceAll(words[len(words)-1], "nil", absent)}
+		op.command = command(slices.Index(commandNames[:], words[1]))
+		op.outcome = map[string]outcome{"?": unknown, "!": refused}[op.reply]
+		if len(words) == 4 {
+			op.argument = words[2]
+		}
+		h = append(h, op)
+	}
+	return h
+}
+
+const legal = "legal"
+
+var examples = []struct{ name, want, history string }{
+	{"read follows write", legal, "1-2 SET 5 OK; 3-4 GET 5; 5-6 DEL 1; 7-8 GET nil"},
+	{"concurrent writes have either order", legal, "1-4 SET 5 OK; 2-3 SET 6 OK; 5-6 GET 5"},
+	{"unknown write never happens", legal, "1-2 SET 5 OK; 3-4 SET 6 ?; 5-6 GET 5"},
+	{"unknown write happens late", legal, "1-2 SET 5 ?; 3-4 SET 6 OK; 5-6 GET 6; 7-8 GET 5"},
+	{"stale read", violation, "1-2 SET 5 OK; 3-4 SET 6 OK; 5-6 GET 5"},
+	{"existing key reads as nil", violation, "1-2 INCR 1; 3-9 INCR ?; 4-5 GET nil"},
+	{"deleted key returns", violation, "1-2 SET 5 OK; 3-4 DEL 1; 5-6 GET 5"},
+	{"read from the future", violation, "1-2 GET 5; 3-4 SET 5 OK"},
+	{"refused write takes effect", violation, "1-2 SET 5 !; 3-4 GET 5"},
+	{"replicas disagree", violation, "1-2 SET 5 OK; 1-2 SET 6 OK; 3-4 GET 5; 5-6 GET 6"},
+
+	{"counter", legal, "1-2 SET 100 OK; 3-6 INCR 102; 4-5 INCR 101; 7-8 INCR ?; 9-10 GET 102; 11-12 GET 103"},
+	{"lost increment", violation, "1-4 INCR 1; 2-3 INCR 1"},
+	{"unknown increment counts twice", violation, "1-2 INCR ?; 3-4 GET 2"},
+	{"refused increment counts", violation, "1-2 INCR !; 3-4 GET 1"},
+	{"write is lost to the first transaction", violation, "1-2 SET 5 OK; 3-6 INCR 6; 4-5 SET 100 OK; 7-8 GET 6"},
+	{"repeated write undoes an increment", violation, "1-8 SET 100 OK; 2-3 GET 100; 4-5 INCR 101; 9-10 GET 100"},
+	{"repeated write undoes a write", violation, "1-8 SET 5 OK; 2-3 GET 5; 4-5 SET 6 OK; 9-10 GET 5"},
+	{"unknown write happens twice", violation, "1-2 SET 5 ?; 3-4 GET 5; 5-6 SET 6 OK; 7-8 GET 5"},
+
+	{"lock changes hands", legal, "1-2 SETNX 5 1; 3-4 SETNX 6 0; 5-6 UNLOCK 6 0; 7-8 UNLOCK 5 1; 9-10 SETNX 7 1"},
+	{"unknown lock may be held", legal, "1-2 SETNX 5 ?; 3-4 SETNX 6 0"},
+	{"two holders", violation, "1-4 SETNX 5 1; 2-3 SETNX 6 1"},
+	{"free lock is refused", violation, "1-2 SETNX 5 0"},
+	{"unlock by another client", violation, "1-2 SETNX 5 1; 3-4 UNLOCK 6 1"},
+	{"repeated DEL removes a lock", violation, "1-2 SETNX 5 1; 3-6 DEL 1; 4-5 SETNX 6 1; 7-8 GET nil"},
+
+	{"appends", legal, "1-2 LRANGE nil; 3-6 RPUSH 5 2; 4-5 RPUSH 6 1; 7-8 RPUSH 7 ?; 9-10 LRANGE 6,5; 11-12 LRANGE 6,5,7"},
+	{"lost append", violation, "1-2 RPUSH 5 1; 3-4 RPUSH 6 1"},
+	{"duplicate append", violation, "1-2 RPUSH 5 ?; 3-4 LRANGE 5,5"},
+	{"reordered appends", violation, "1-2 RPUSH 5 1; 3-4 RPUSH 6 2; 5-6 LRANGE 6,5"},
+
+	{"pending SET is seen, then not", string(earlyRead), "1-2 SET 5 OK; 3-8 SET 6 OK; 4-5 GET 6; 6-7 GET 5; 9-10 GET 6"},
+	{"unknown DEL is seen, then not", string(earlyRead), "1-2 SET 5 OK; 3-4 DEL ?; 5-6 GET nil; 7-8 GET 5"},
+	{"old value after the acknowledgement", violation, "1-2 SET 5 OK; 3-6 SET 6 OK; 4-5 GET 6; 7-8 GET 5"},
+	{"pending INCR is seen, then not", violation, "1-2 INCR 1; 3-8 INCR 2; 4-5 GET 2; 6-7 GET 1"},
+	{"pending SET is read after it was overwritten", violation, "1-9 SET 100 OK; 2-3 INCR 101; 4-5 GET 100"},
+
+	{"pair", legal, "1-2 MGET nil; 3-6 MSET 5 OK; 4-5 MSET 6 OK; 7-8 MGET 5"},
+	{"MGET during MSET", string(tornMGET), "1-2 MSET 5 OK; 3-6 MSET 6 OK; 4-5 MGET 6,5; 7-8 MGET 6"},
+	{"unknown MSET wrote one key", string(tornMGET), "1-2 MSET 5 ?; 3-4 MGET nil,5"},
+	{"racing MSETs leave different values", violation, "1-4 MSET 5 OK; 2-3 MSET 6 OK; 5-6 MGET 5,6"},
+	{"torn MGET has a stale half", violation, "1-2 MSET 5 OK; 3-4 MSET 6 OK; 5-8 MSET 7 OK; 6-7 MGET 7,5"},
+}
+
+func describe(v verdict) string {
+	switch {
+	case v.result == porcupine.Illegal:
+		return violation
+	case v.result == porcupine.Unknown:
+		return inconclusive
+	case len(v.anomalies) == 0:
+		return legal
+	}
+	return string(v.anomalies[0])
+}
+
+func TestExamples(t *testing.T) {
+	for _, example := range examples {
+		h := parse(example.history)
+		if got := describe(lenient.check(h)); got != example.want {
+			t.Errorf("%s: got %s, want %s", example.name, got, example.want)
+		}
+		if got := describe(strict.check(h)); (got == legal) != (example.want == legal) {
+			t.Errorf("%s: got %s without tolerance", example.name, got)
+		}
+	}
+}
+
+func TestExcerptOmitsUnrelatedOperations(t *testing.T) {
+	h := parse("1-2 INCR 1; 3-4 INCR 2; 5-6 GET 2; 7-8 INCR 3; 9-10 GET 3; 11-12 GET nil; 13-14 INCR 4")
+	want := append(history{{command: forget, call: -2, ret: -1}}, parse("9-10 GET 3; 11-12 GET nil")...)
+	if got := excerpt(h, false); !slices.Equal(got, want) {
+		t.Errorf("got\n%swant\n%s", got, want)
+	}
+}
+
+// randomLegalHistory executes random commands one by one, then widens their intervals and hides some replies.
+func randomLegalHistory(random *rand.Rand, commands []command) history {
+	var h history
+	value := absent
+	for i := range 12 {
+		at := time.Duration(100 + 10*i)
+		op := operation{command: commands[random.IntN(len(commands))]}
+		op.call, op.ret = at-time.Duration(random.IntN(30)), at+time.Duration(random.IntN(30))
+		if op.command == set || op.command == setNX {
+			op.argument = strconv.Itoa((i + 1) * valueStep)
+		}
+		next, _ := apply(value, op)
+		if op.reply = next; op.command == setNX {
+			op.reply = map[bool]string{true: "1", false: "0"}[value == absent]
+		}
+		if !op.command.isRead() && random.IntN(5) == 0 {
+			op.outcome = unknown
+		}
+		h, value = append(h, op), next
+	}
+	return h
+}
+
+func TestReductionsKeepLegalHistoriesLegal(t *testing.T) {
+	for seed := range uint64(300) {
+		h := randomLegalHistory(rand.New(rand.NewPCG(seed, 0)), workloads[seed%2].commands)
+		reductions := []history{h}
+		for i, op := range h {
+			reductions = append(reductions, h.until(op.ret), h.since(op.call))
+			if op.isObservation() || h.isUnobserved(op) {
+				reductions = append(reductions, slices.Delete(slices.Clone(h), i, i+1))
+			}
+		}
+		for _, reduced := range reductions {
+			if strict.search(reduced, false) != porcupine.Ok || strict.search(reduced, true) != porcupine.Ok {
+				t.Fatalf("seed %d: an illegal reduction:\n%s", seed, reduced)
+			}
+		}
+	}
+}
+
+func TestErrorsHaveTheDocumentedOutcomes(t *testing.T) {
+	for _, c := range []struct {
+		command command
+		message string
+		want    outcome
+	}{
+		{set, "CLUSTERDOWN x", unknown}, {del, "CLUSTERDOWN x", unknown}, {incr, "CLUSTERDOWN x", refused},
+		{unlock, "UNCERTAIN x", unknown}, {set, "OVERLOADED x", refused}, {mset, "OVERLOADED x", unknown},
+		{rpush, "TRYAGAIN x", refused}, {incr, "IOERR x", unknown},
+	} {
+		if got, err := outcomeOf(c.command, c.message); got != c.want || err != nil {
+			t.Errorf("%s, %s: got %d, %v", c.command, c.message, got, err)
+		}
+	}
+	if _, err := outcomeOf(incr, "WRONGTYPE x"); err == nil {
+		t.Error("an unexpected error was accepted")
+	}
+}
+
+func TestRunWithoutEvidenceFails(t *testing.T) {
+	for want, spoil := range map[string]func(*scenario, *report, *tally){
+		"":             func(*scenario, *report, *tally) {},
+		"too few":      func(_ *scenario, _ *report, t *tally) { t.writes = 3 },
+		"succeeded":    func(_ *scenario, _ *report, t *tally) { t.unknown = 5000 },
+		"no pause":     func(_ *scenario, r *report, _ *tally) { clear(r.faults) },
+		"timed out":    func(_ *scenario, _ *report, t *tally) { t.findings[inconclusive]++ },
+		"violate":      func(_ *scenario, _ *report, t *tally) { t.findings[violation]++ },
+		"no violation": func(s *scenario, _ *report, _ *tally) { s.expectsViolation = true },
+	} {
+		s := scenario{workloads: workloads[:1], faults: []fault{pause}}
+		r := newReport(s, t.TempDir())
+		r.addFault(pause, event{})
+		tally := r.tallies[workloads[0].name]
+		tally.reads, tally.writes = 1000, 1000
+		spoil(&s, r, tally)
+		if err := r.result(s); (err == nil) != (want == "") || err != nil && !strings.Contains(err.Error(), want) {
+			t.Errorf("got %v, want %q", err, want)
+		}
+	}
+}
+
+func TestTimedOutCheckIsInconclusive(t *testing.T) {
+	// The search has to try every subset of the writes before it can reject the read.
+	h := parse("3-4 GET 1")
+	for i := range 50 {
+		h = append(h, parse("1-2 SET "+strconv.Itoa(100+i)+" ?")...)
+	}
+	if got := describe(checker{lenient.tolerated, time.Millisecond}.check(h)); got != inconclusive {
+		t.Errorf("got %s", got)
+	}
+}
+
+func TestFilterPassesOnlyConnectionsBetweenOtherNodes(t *testing.T) {
+	// Port 0x2329 is the peer port of node 0.
+	table := `sl local_address rem_address st tx_queue:rx_queue tr:when retrnsmt uid timeout inode
+0: 0100007F:8001 0100007F:232A 01 0:0 0:0 0 0 0 11
+1: 0100007F:8002 0100007F:2329 01 0:0 0:0 0 0 0 12
+2: 0100007F:8003 0100007F:232A 01 0:0 0:0 0 0 0 13
+`
+	want := `*filter
+-A INPUT -p tcp --sport 32769 --dport 9002 -j ACCEPT
+-A INPUT -p tcp --sport 9002 --dport 32769 -j ACCEPT
+-A INPUT -p tcp --sport 1:65535 --dport 9001:9006 -j DROP
+-A INPUT -p tcp --sport 9001:9006 --dport 1:65535 -j DROP
+COMMIT
+`
+	if got := filter(table, []string{"11", "12"}, 0, 6); got != want {
+		t.Errorf("got\n%s", got)
+	}
+}

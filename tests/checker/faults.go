@@ -1,0 +1,103 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"syscall"
+	"time"
+)
+
+// fault is a kind of disturbance. Only one node is affected at a time: the guarantees of reads end there.
+type fault string
+
+const (
+	pause     fault = "pause"
+	kill      fault = "kill"
+	partition fault = "partition"
+	scale     fault = "scale"
+)
+
+// firstFaults are the faults of the shortest run. It scales twice, and so both out and in.
+var firstFaults = []fault{pause, pause, pause, pause, kill, partition, scale, scale}
+
+// laterFaults are drawn with equal probability after them. Scaling is rare, because it takes the longest.
+var laterFaults = slices.Concat(slices.Repeat([]fault{pause, pause, pause, kill, partition}, 3), []fault{scale})
+
+// event is an entry of the fault timeline.
+type event struct {
+	description string
+	start, end  time.Duration
+}
+
+func (e event) String() string {
+	return fmt.Sprintf("    %9.4f .. %9.4f s  %s\n", e.start.Seconds(), e.end.Seconds(), e.description)
+}
+
+// inject causes a fault and undoes it. It returns a description for the timeline.
+func inject(ctx context.Context, f fault, s system, now func() time.Duration) (string, error) {
+	node := rand.IntN(s.size())
+	description := fmt.Sprintf("%s of node-%d", f, node)
+	if f == pause {
+		return description, pauseProcess(ctx, s.pid(node))
+	}
+	r := s.(*ring)
+	switch f {
+	case kill:
+		// The supervisor restarts the node as soon as it resumes.
+		err := suspend(r.command.Process.Pid, func() error {
+			err := syscall.Kill(r.pid(node), syscall.SIGKILL)
+			sleep(ctx, between(0, 3*time.Second))
+			return err
+		})
+		if err != nil {
+			return description, err
+		}
+		killed := r.pid(node)
+		return description, await(ctx, "a restart after the "+description, func() bool { return syscall.Kill(killed, 0) != nil })
+	case partition:
+		return description, isolate(ctx, r, node, between(500*time.Millisecond, 5*time.Second))
+	}
+	return scaleRing(ctx, r, now)
+}
+
+// scaleRing adds or removes a node. Meanwhile it pauses one of the nodes that stay.
+func scaleRing(ctx context.Context, r *ring, now func() time.Duration) (string, error) {
+	nodes := ringSize
+	if r.size() == ringSize {
+		nodes += pick([]int{-1, 1})
+	}
+	description, paused := fmt.Sprintf("scale from %d to %d nodes", r.size(), nodes), rand.IntN(min(r.size(), nodes))
+	if err := r.scale(nodes); err != nil {
+		return description, err
+	}
+	sleep(ctx, between(time.Second, 5*time.Second))
+	start := now()
+	if err := pauseProcess(ctx, r.pid(paused)); err != nil {
+		return description, err
+	}
+	description += fmt.Sprintf(", with a pause of node-%d from %.4f to %.4f s", paused, start.Seconds(), now().Seconds())
+	return description, await(ctx, "the "+description, r.isSettled)
+}
+
+func pauseProcess(ctx context.Context, pid int) error {
+	return suspend(pid, func() error {
+		sleep(ctx, between(200*time.Millisecond, 3*time.Second))
+		return nil
+	})
+}
+
+// suspend stops a process while meanwhile runs.
+func suspend(pid int, meanwhile func() error) error {
+	if err := syscall.Kill(pid, syscall.SIGSTOP); err != nil {
+		return fmt.Errorf("stopping process %d: %w", pid, err)
+	}
+	err := meanwhile()
+	return errors.Join(err, syscall.Kill(pid, syscall.SIGCONT))
+}
+
+func between(shortest, longest time.Duration) time.Duration {
+	return shortest + rand.N(longest-shortest)
+}

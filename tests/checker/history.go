@@ -1,0 +1,123 @@
+package main
+
+import (
+	"fmt"
+	"math"
+	"slices"
+	"strings"
+	"time"
+)
+
+// command is what an operation does to its key.
+type command int
+
+const (
+	get command = iota
+	set
+	del
+	incr
+	setNX
+	unlock // a script that deletes the key if it has the given value
+	rpush
+	lrange
+	mset
+	mget
+	// forget starts an excerpt: the key may have any value after it. No client sends it.
+	forget
+)
+
+var commandNames = [...]string{"GET", "SET", "DEL", "INCR", "SETNX", "UNLOCK", "RPUSH", "LRANGE", "MSET", "MGET", "(any value)"}
+
+func (c command) String() string { return commandNames[c] }
+
+func (c command) isRead() bool { return c == get || c == lrange || c == mget }
+
+// isPlainWrite reports whether Annulus orders the command by timestamp rather than by consensus.
+func (c command) isPlainWrite() bool { return c == set || c == del || c == mset }
+
+// outcome is what the client knows about the effect of an operation.
+type outcome int
+
+const (
+	// acknowledged: it took effect between its call and its return.
+	acknowledged outcome = iota
+	// unknown: it may take effect at any time after its call, or never.
+	unknown
+	// refused: it must have no effect.
+	refused
+)
+
+const (
+	// absent is the value of a key that does not exist, and of an empty list.
+	absent = ""
+	// separator joins the elements of a list and the values of an MGET.
+	separator = ","
+	never     = time.Duration(math.MaxInt64)
+)
+
+// operation is one request of a client. Times count from the start of the run, on the monotonic clock.
+type operation struct {
+	command  command
+	argument string
+	node     int
+	call     time.Duration
+	ret      time.Duration
+	outcome  outcome
+	// reply is a value, a number, or "1" or "0" for a conditional write; without an acknowledgement, the error.
+	reply string
+}
+
+// deadline is the latest time at which the operation can take effect.
+func (op operation) deadline() time.Duration {
+	if op.outcome == unknown {
+		return never
+	}
+	return op.ret
+}
+
+// isObservation reports whether the operation is known to have changed nothing.
+func (op operation) isObservation() bool {
+	isConditional := op.command == setNX || op.command == unlock
+	return op.command.isRead() || isConditional && op.outcome == acknowledged && op.reply == "0"
+}
+
+func (op operation) String() string {
+	request := strings.TrimSpace(op.command.String() + " " + op.argument)
+	switch {
+	case op.command == forget:
+		return request
+	case op.outcome == unknown:
+		return request + " -> unknown: " + op.reply
+	case op.outcome == refused:
+		return request + " -> refused: " + op.reply
+	}
+	values := strings.Split(op.reply, separator)
+	for i, value := range values {
+		if value == absent {
+			values[i] = "nil"
+		}
+	}
+	return request + " -> " + strings.Join(values, separator)
+}
+
+// history is the operations on one key, or on the two keys of an MSET.
+type history []operation
+
+func (h history) without(isDropped func(operation) bool) history {
+	return slices.DeleteFunc(slices.Clone(h), isDropped)
+}
+
+// String has a line for each operation, in the order of their calls.
+func (h history) String() string {
+	sorted := slices.Clone(h)
+	slices.SortStableFunc(sorted, func(a, b operation) int { return int(a.call - b.call) })
+	var text strings.Builder
+	for _, op := range sorted {
+		if op.command == forget {
+			text.WriteString("    (earlier operations omitted; no initial value explains the following)\n")
+			continue
+		}
+		fmt.Fprintf(&text, "    %9.4f .. %9.4f s  node-%d  %s\n", op.call.Seconds(), op.ret.Seconds(), op.node, op)
+	}
+	return text.String()
+}

@@ -1,0 +1,130 @@
+// The checker runs clients against real Annulus nodes under faults, and checks the history of each key with Porcupine.
+// See README.md.
+package main
+
+import (
+	"context"
+	"errors"
+	"flag"
+	"fmt"
+	"os"
+	"os/signal"
+	"path/filepath"
+	"slices"
+	"strings"
+	"syscall"
+	"time"
+
+	"github.com/redis/go-redis/v9/logging"
+)
+
+const checkTimeout = 30 * time.Second
+
+type options struct {
+	scenarios []scenario
+	directory string
+}
+
+func main() {
+	o, err := parseFlags(os.Args[1:])
+	code := 0
+	switch {
+	case err != nil:
+	case isInSandbox():
+		err = run(o)
+	default:
+		code, err = runInSandbox()
+	}
+	if err != nil {
+		fmt.Fprintln(os.Stderr, "checker:", err)
+		code = 1
+	}
+	os.Exit(code)
+}
+
+func parseFlags(arguments []string) (options, error) {
+	flags := flag.NewFlagSet("checker", flag.ExitOnError)
+	node := flags.String("node", "annulus-node", "the node program")
+	directory := flags.String("out", os.TempDir(), "directory in which each run creates its own, for data, logs and findings")
+	minutes := flags.Float64("minutes", 0, "minimum duration of the scenario annulus; each kind of fault is injected in any case")
+	rate := flags.Float64("rate", 200, "operations per second of all clients together")
+	consistency := flags.String("consistency", "", "arguments of ANNULUS CONSISTENCY for the scenario annulus, such as \"2 2 STRICT\"")
+	names := flags.String("scenarios", "redis,weak,annulus", "scenarios to run")
+	workloadNames := flags.String("workloads", "register,mixed,list,lock,pair", "workloads of the scenario annulus")
+	faultNames := flags.String("faults", "pause,kill,partition,scale", "faults of the scenario annulus")
+	anomalyNames := flags.String("tolerate", "early-read,torn-mget", "anomalies that are counted, but do not fail the run; may be empty")
+	_ = flags.Parse(arguments) // It exits after an error.
+
+	chosen, workloadError := choose(*workloadNames, workloads, func(w workload) string { return w.name })
+	faults, faultError := choose(*faultNames, firstFaults, func(f fault) string { return string(f) })
+	tolerated, anomalyError := choose(*anomalyNames, []anomaly{earlyRead, tornMGET}, func(a anomaly) string { return string(a) })
+	strict, lenient := checker{timeout: checkTimeout}, checker{tolerated, checkTimeout}
+	scenarios, scenarioError := choose(*names, []scenario{
+		{
+			name: "redis", system: &redisServer{}, workloads: workloads, faults: []fault{pause, pause},
+			duration: 5 * time.Second, rate: 2000, checker: strict,
+		},
+		{
+			name: "weak", system: &ring{program: *node}, workloads: workloads[:1], faults: []fault{partition},
+			duration: 2 * time.Minute, rate: 200, checker: lenient, consistency: "1 1 STRICT", expectsViolation: true,
+		},
+		{
+			name: "annulus", system: &ring{program: *node}, workloads: chosen, faults: faults,
+			duration: time.Duration(*minutes * float64(time.Minute)), rate: *rate, checker: lenient, consistency: *consistency,
+		},
+	}, func(s scenario) string { return s.name })
+	err := errors.Join(workloadError, faultError, anomalyError, scenarioError)
+	switch {
+	case err != nil:
+	case flags.NArg() > 0:
+		err = fmt.Errorf("unexpected argument %q", flags.Arg(0))
+	case len(scenarios) == 0 || len(chosen) == 0 || len(faults) == 0:
+		err = errors.New("a run needs at least one scenario, one workload and one fault")
+	case !(1 <= *rate && *rate <= 100_000):
+		err = errors.New("-rate must be between 1 and 100000")
+	}
+	return options{scenarios, *directory}, err
+}
+
+// choose returns the choices whose names are in a comma-separated list.
+func choose[T any](list string, choices []T, nameOf func(T) string) ([]T, error) {
+	names := strings.FieldsFunc(list, func(r rune) bool { return r == ',' })
+	for _, name := range names {
+		if !slices.ContainsFunc(choices, func(choice T) bool { return nameOf(choice) == name }) {
+			return nil, fmt.Errorf("unknown name %q; -help lists the valid ones", name)
+		}
+	}
+	return slices.DeleteFunc(slices.Clone(choices), func(choice T) bool { return !slices.Contains(names, nameOf(choice)) }), nil
+}
+
+func run(o options) error {
+	logging.Disable()
+	if err := errors.Join(prepareSandbox(), os.MkdirAll(o.directory, 0o755)); err != nil {
+		return err
+	}
+	directory, err := os.MkdirTemp(o.directory, time.Now().UTC().Format("checker-20060102-150405-"))
+	if err != nil {
+		return err
+	}
+	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGINT, syscall.SIGTERM)
+	defer stop()
+	var failed []string
+	for _, s := range o.scenarios {
+		fmt.Printf("\n--- %s\n", s.name)
+		start := time.Now()
+		if err := s.run(ctx, filepath.Join(directory, s.name)); err != nil {
+			fmt.Printf("FAILED after %.0f s:\n%v\n", time.Since(start).Seconds(), err)
+			failed = append(failed, s.name)
+		} else {
+			fmt.Printf("passed in %.0f s\n", time.Since(start).Seconds())
+		}
+		if ctx.Err() != nil {
+			break
+		}
+	}
+	fmt.Printf("\nHistories, fault timelines and logs are in %s\n", directory)
+	if len(failed) > 0 {
+		return fmt.Errorf("failed: %s", strings.Join(failed, ", "))
+	}
+	return nil
+}

@@ -1,0 +1,101 @@
+package main
+
+import (
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"strconv"
+	"sync"
+)
+
+// workload is a mix of commands on a series of keys.
+type workload struct {
+	name string
+	// commands are drawn with equal probability. The first is the read.
+	commands []command
+}
+
+var workloads = []workload{
+	{"register", []command{get, get, get, get, set, set, set, del}},
+	{"mixed", []command{get, get, get, get, set, set, incr, incr, incr, setNX, del}},
+	{"list", []command{lrange, rpush}},
+	{"lock", []command{get, setNX, setNX}},
+	{"pair", []command{mget, mset}},
+}
+
+// keyLengths are the numbers of operations after which a key is retired. Short histories expose races on new keys, before
+// a later write hides their result. The longest leaves room in an operationSet for the final reads.
+var keyLengths = []int{2, 3, 3, 4, 6, 6, 12, 24, 56}
+
+// valueStep keeps written values so far apart that INCR cannot reach one from another.
+const valueStep = 100
+
+// key is a key that clients use, or have used.
+type key struct {
+	name     string
+	workload workload
+	length   int
+	started  int
+	history  history
+}
+
+// series hands out the operations of one workload, on one key after the other.
+type series struct {
+	workload workload
+	mutex    sync.Mutex
+	current  *key
+	keys     int
+	// retired are the keys whose operations have all returned.
+	retired []*key
+	// locks are the lock values that clients may hold on the current key, by node.
+	locks map[int]string
+}
+
+// start chooses the next operation of the client at a node.
+func (s *series) start(node int) (*key, operation) {
+	s.mutex.Lock()
+	defer s.mutex.Unlock()
+	if s.current == nil || s.current.started == s.current.length {
+		s.keys++
+		name := fmt.Sprintf("%s-%d", s.workload.name, s.keys)
+		s.current = &key{name: name, workload: s.workload, length: pick(keyLengths)}
+		s.locks = map[int]string{}
+	}
+	s.current.started++
+	op := operation{command: pick(s.workload.commands)}
+	if held, isHeld := s.locks[node]; isHeld {
+		delete(s.locks, node)
+		return s.current, pick([]operation{{command: del}, {command: unlock, argument: held}})
+	}
+	if slices.Contains([]command{set, setNX, rpush, mset}, op.command) {
+		op.argument = strconv.Itoa(s.current.started * valueStep)
+	}
+	return s.current, op
+}
+
+// finish records an operation that has returned.
+func (s *series) finish(k *key, op operation) {
+	s.mutex.Lock()
+	defer s.mutex.Unlock()
+	mayHoldLock := op.command == setNX && (op.reply == "1" || op.outcome == unknown)
+	if s.workload.name == "lock" && k == s.current && mayHoldLock {
+		s.locks[op.node] = op.argument
+	}
+	if k.history = append(k.history, op); len(k.history) == k.length {
+		s.retired = append(s.retired, k)
+	}
+}
+
+// takeRetired returns the keys that were retired since the last call. Once the clients have stopped, it adds the current key.
+func (s *series) takeRetired(hasStopped bool) []*key {
+	s.mutex.Lock()
+	defer s.mutex.Unlock()
+	keys := s.retired
+	if hasStopped && s.current != nil && len(s.current.history) < s.current.length {
+		keys = append(keys, s.current)
+	}
+	s.retired = nil
+	return keys
+}
+
+func pick[T any](choices []T) T { return choices[rand.IntN(len(choices))] }
