@@ -227,3 +227,12 @@ COMMIT
 		t.Errorf("got\n%s", got)
 	}
 }
+
+func TestEarlyReadDoesNotRevealTheInitialValueOfAnExcerpt(t *testing.T) {
+	h := parse("1-2 SET 300 OK; 3-10 SET 700 OK; 4-9 INCR 301; 5-6 GET 700; 7-8 GET 301")
+	for _, view := range []history{h, h.since(3), h.since(5)} {
+		if strict.search(view, true) != porcupine.Ok {
+			t.Errorf("illegal:\n%s", view)
+		}
+	}
+}

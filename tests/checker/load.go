@@ -62,39 +62,40 @@ func (l *load) runClient(ctx context.Context, c *client, s *series) {
 
 // readRetired reads each retired key at every node, and returns these keys. This exposes writes that were lost or applied late.
 func (l *load) readRetired(ctx context.Context, s scenario, hasStopped bool) ([]*key, error) {
-	var keys []*key
-	for _, series := range l.series {
-		keys = append(keys, series.takeRetired(hasStopped)...)
-	}
 	var (
+		keys    []*key
 		readers sync.WaitGroup
-		mutex   sync.Mutex
 	)
-	failures := make([]error, s.system.size())
-	for node := range failures {
-		readers.Go(func() {
-			c := s.client(node)
-			defer c.close()
-			for _, key := range keys {
-				op := operation{outcome: refused, reply: "no connection"}
-				err := await(ctx, fmt.Sprintf("a final read of %s at node-%d", key.name, node), func() bool {
-					if c.connect() == nil {
-						op, _ = c.execute(key.name, operation{command: key.workload.commands[0]}, l.now)
-					}
-					return op.outcome == acknowledged
-				})
-				if err != nil {
-					failures[node] = fmt.Errorf("%w: %s", err, op.reply)
-					return
-				}
-				mutex.Lock()
-				key.history = append(key.history, op)
-				mutex.Unlock()
-			}
-		})
+	failures := make([]error, len(l.series)*s.system.size())
+	for i, series := range l.series {
+		retired := series.takeRetired(hasStopped)
+		keys = append(keys, retired...)
+		for node := range s.system.size() {
+			readers.Go(func() { failures[node*len(l.series)+i] = l.readAll(ctx, s.client(node), series, retired) })
+		}
 	}
 	readers.Wait()
 	return keys, errors.Join(failures...)
+}
+
+func (l *load) readAll(ctx context.Context, c *client, s *series, keys []*key) error {
+	defer c.close()
+	for _, key := range keys {
+		op := operation{outcome: refused, reply: "no connection"}
+		err := await(ctx, fmt.Sprintf("a final read of %s at node-%d", key.name, c.node), func() bool {
+			if c.connect() == nil {
+				var err error
+				op, err = c.execute(key.name, operation{command: s.workload.commands[0]}, l.now)
+				l.report.fail(err)
+			}
+			return op.outcome == acknowledged
+		})
+		if err != nil {
+			return fmt.Errorf("%w: %s", err, op.reply)
+		}
+		s.addFinalRead(key, op)
+	}
+	return nil
 }
 
 // sleep returns false if ctx ends first.

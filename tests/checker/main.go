@@ -44,7 +44,7 @@ func main() {
 
 func parseFlags(arguments []string) (options, error) {
 	flags := flag.NewFlagSet("checker", flag.ExitOnError)
-	node := flags.String("node", "annulus-node", "the node program")
+	node := flags.String("node", "annulus-node", "path of the node program")
 	directory := flags.String("out", os.TempDir(), "directory in which each run creates its own, for data, logs and findings")
 	minutes := flags.Float64("minutes", 0, "minimum duration of the scenario annulus; each kind of fault is injected in any case")
 	rate := flags.Float64("rate", 200, "operations per second of all clients together")

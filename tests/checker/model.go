@@ -90,10 +90,14 @@ type state struct {
 }
 
 func (s state) next(step step) (state, bool) {
+	mayBeEarly := step.sources&^s.applied != 0
+	if s.value == anyValue && mayBeEarly {
+		return s, true // An early read reveals nothing about the value.
+	}
 	value, isLegal := apply(s.value, step.operation)
 	if !isLegal {
 		s.early |= step.bit
-		return s, step.sources&^s.applied != 0
+		return s, mayBeEarly
 	}
 	if step.readers != 0 {
 		s.applied |= step.bit

@@ -93,7 +93,12 @@ type ringStatus struct {
 }
 
 func (r *ring) start(directory string) error {
-	r.directory, r.nodes = directory, ringSize
+	// A copy, because the supervisor cannot restart nodes once a build has replaced its program.
+	program := filepath.Join(directory, "annulus-node")
+	if err := execute("", "cp", "--", r.program, program); err != nil {
+		return err
+	}
+	r.program, r.directory, r.nodes = program, directory, ringSize
 	return r.spawn(filepath.Join(directory, "supervisor.log"), r.program,
 		"dev", "--nodes", strconv.Itoa(r.nodes), "--resp-port", strconv.Itoa(respPort), "--dir", directory)
 }

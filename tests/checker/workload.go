@@ -86,6 +86,12 @@ func (s *series) finish(k *key, op operation) {
 	}
 }
 
+func (s *series) addFinalRead(k *key, op operation) {
+	s.mutex.Lock()
+	defer s.mutex.Unlock()
+	k.history = append(k.history, op)
+}
+
 // takeRetired returns the keys that were retired since the last call. Once the clients have stopped, it adds the current key.
 func (s *series) takeRetired(hasStopped bool) []*key {
 	s.mutex.Lock()
