@@ -43,11 +43,8 @@ pub fn item_hash(storage_key: &[u8], object: &[u8]) -> u64 {
 #[must_use]
 pub fn root(leaf_sums: impl IntoIterator<Item = u64>) -> u64 {
     // A hash in order, not another sum: the same items in different leaves are a difference.
-    let mut bytes = Vec::new();
-    for sum in leaf_sums {
-        bytes.extend_from_slice(&sum.to_le_bytes());
-    }
-    xxh3_64(&bytes)
+    let sums: Vec<[u8; 8]> = leaf_sums.into_iter().map(u64::to_le_bytes).collect();
+    xxh3_64(sums.as_flattened())
 }
 
 /// Who has to have all items of a partition: the effective list, and the old one while it retires. A newcomer whose

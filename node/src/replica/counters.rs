@@ -238,10 +238,34 @@ impl Counters {
         self.slots.get(usize::from(slot)).is_some_and(|count| count.live.load(Ordering::Relaxed) > 0)
     }
 
-    /// Whether a hash slot has objects that hold nothing.
+    /// The hash slots in these ranges that have such keys.
     #[must_use]
-    pub fn has_dead(&self, slot: usize) -> bool {
-        self.dead(slot..slot + 1) > 0
+    pub fn live_slots(&self, ranges: &[Range<usize>]) -> Vec<u16> {
+        self.select(ranges, |count| count.live.load(Ordering::Relaxed) > 0)
+    }
+
+    /// The hash slots in these ranges with objects that hold nothing.
+    #[must_use]
+    pub fn dead_slots(&self, ranges: &[Range<usize>]) -> Vec<u16> {
+        self.select(ranges, |count| count.dead.load(Ordering::Relaxed) > 0)
+    }
+
+    /// The hash slots in these ranges that are [due](Counters::is_due).
+    #[must_use]
+    pub fn due_slots(&self, ranges: &[Range<usize>], now_ms: u64) -> Vec<u16> {
+        self.select(ranges, |count| count.due_ms.load(Ordering::Relaxed) <= now_ms)
+    }
+
+    fn select(&self, ranges: &[Range<usize>], is_selected: impl Fn(&Count) -> bool) -> Vec<u16> {
+        let mut selected = Vec::new();
+        for range in ranges {
+            for (offset, count) in self.slots.get(range.clone()).unwrap_or_default().iter().enumerate() {
+                if is_selected(count) {
+                    selected.extend(u16::try_from(range.start + offset));
+                }
+            }
+        }
+        selected
     }
 
     /// Whether a hash slot may have objects that have expired by now, or of which something else is [due](Counters::due).

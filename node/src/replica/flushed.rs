@@ -209,11 +209,12 @@ impl Replica {
     /// # Errors
     /// When the engine cannot be read.
     pub async fn look_for_hidden(&self) -> Result<(), ReplicaError> {
+        if self.flushes() == 0 || !self.flushed.is_any_left() {
+            return Ok(());
+        }
         let left = (0..usize::from(SLOTS)).filter(|&slot| self.flushed.left[slot].load(SeqCst) > 0);
         let left: Vec<usize> = left.take(SLOTS_MAX).collect();
-        if !left.is_empty() {
-            self.committer().barrier().await?;
-        }
+        self.committer().barrier().await?;
         for slot in left {
             self.look_at_slot(slot, false)?;
             tokio::task::yield_now().await;

@@ -17,6 +17,7 @@ use dynamo::preference::MemberIndex;
 use dynamo::token::{Token, slots};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
@@ -169,9 +170,8 @@ impl Collector {
         Some(DiskSpace { bytes_free: disk.bytes_free.saturating_sub(self.disk_reserve_bytes), ..disk })
     }
 
-    /// The slots of which this node is the first reachable replica, ascending. Nodes of releases that do not finish interrupted moves
-    /// are skipped.
-    pub(super) fn owned_slots(&self, installed: &Installed) -> Vec<u16> {
+    /// The slots of which this node is the first reachable replica. Nodes of releases that do not finish interrupted moves are skipped.
+    pub(super) fn owned_slots(&self, installed: &Installed) -> OwnedSlots {
         let is_up = |member: &MemberIndex| {
             let peer = || self.leader.peers.by_index(*member);
             installed.me == Some(*member) || peer().is_some_and(|peer| peer.is_up() && peer.hello().ends_transfers)
@@ -182,8 +182,17 @@ impl Collector {
             let first = placement.preference.iter().find(|member| up.contains(member)).copied();
             first.is_some() && first == installed.me
         });
-        let slots = owned.flat_map(|(partition, _)| slots(partition, installed.view.count()));
-        slots.filter_map(|slot| u16::try_from(slot).ok()).collect()
+        OwnedSlots(owned.map(|(partition, _)| slots(partition, installed.view.count())).collect())
+    }
+}
+
+/// The slots for which a node collects, as ascending ranges.
+pub(super) struct OwnedSlots(pub Vec<Range<usize>>);
+
+impl OwnedSlots {
+    pub fn contains(&self, slot: u16) -> bool {
+        let slot = usize::from(slot);
+        self.0.get(self.0.partition_point(|range| range.end <= slot)).is_some_and(|range| range.contains(&slot))
     }
 }
 

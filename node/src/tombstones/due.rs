@@ -1,6 +1,6 @@
 //! The loop that expires keys, and scans the hash slots in which something is due. It waits for no other node.
 
-use super::collect::{Collector, is_moving};
+use super::collect::{Collector, OwnedSlots, is_moving};
 use super::expiry::{Expiring, Expiry, Gone, Schedule, Upcoming};
 use super::for_peers::is_dead;
 use super::pages::{Kept, Pages};
@@ -77,8 +77,7 @@ impl<'a> DueScanner<'a> {
             let Some(installed) = ring.load() else { continue };
             let round = Round { installed: &installed, now_ms: replica.now_ms() };
             let owned = self.collector.owned_slots(&installed);
-            let is_due = |slot: &u16| replica.counters().is_due(usize::from(*slot), round.now_ms);
-            let mut due: Vec<u16> = owned.iter().copied().filter(is_due).collect();
+            let mut due = replica.counters().due_slots(&owned.0, round.now_ms);
             self.budget.start_round(&mut due);
             self.expire_scheduled(&round, &owned).await;
             self.scan_due_slots(&round, due).await;
@@ -88,10 +87,10 @@ impl<'a> DueScanner<'a> {
         }
     }
 
-    async fn expire_scheduled(&mut self, round: &Round<'_>, owned: &[u16]) {
+    async fn expire_scheduled(&mut self, round: &Round<'_>, owned: &OwnedSlots) {
         let counters = self.collector.replica.counters();
         for slot in self.schedule.due_slots(round.now_ms) {
-            if owned.binary_search(&slot).is_err() {
+            if !owned.contains(slot) {
                 self.schedule.remove(slot);
                 counters.due(slot.into(), 0);
             }
@@ -243,19 +242,19 @@ impl<'a> DueScanner<'a> {
     }
 
     /// Marks the slots whose replicas have changed. Their previous owner may have known of unused pages that it did not sweep.
-    fn mark_moved_slots(&mut self, installed: &Installed, owned: &[u16]) {
+    fn mark_moved_slots(&mut self, installed: &Installed, owned: &OwnedSlots) {
         let (collector, view) = (self.collector, &installed.view);
         let Some(epoch) = self.epoch.replace(view.epoch()).filter(|&epoch| epoch < view.epoch()) else { return };
         let has_moved = |slot: u16| view.placement_epoch(slot_token(slot)) > epoch;
-        for &slot in owned.iter().filter(|&&slot| has_moved(slot) && collector.replica.counters().has_live(slot)) {
+        for slot in collector.replica.counters().live_slots(&owned.0).into_iter().filter(|&slot| has_moved(slot)) {
             collector.mark_unswept(slot);
         }
     }
 
     /// Finds the unused pages again for which the queue had no room, or whose sweep failed.
-    async fn scan_unswept_slots(&mut self, installed: &Installed, owned: &[u16]) {
+    async fn scan_unswept_slots(&mut self, installed: &Installed, owned: &OwnedSlots) {
         let Collector { unswept, collections, .. } = self.collector;
-        let is_ready = |slot: &u16| owned.binary_search(slot).is_ok() && !is_moving(installed, *slot);
+        let is_ready = |slot: &u16| owned.contains(*slot) && !is_moving(installed, *slot);
         let mut slots: Vec<u16> = unswept.snapshot().into_iter().filter(is_ready).collect();
         self.pages_budget.start_round(&mut slots);
         for slot in slots {

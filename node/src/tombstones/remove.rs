@@ -210,22 +210,22 @@ impl<'a> Remover<'a> {
     /// This node's slots with garbage, except for blocked ones that have not changed since their last scan.
     fn slots_to_scan(&self, installed: &Installed, is_removable: impl Fn(u16) -> bool) -> Vec<u16> {
         let Collector { replica, removals, .. } = self.collector;
-        let mut slots = self.collector.owned_slots(installed);
+        let owned = self.collector.owned_slots(installed);
         let mut blocked = removals.blocked.lock();
         blocked.retain(|&slot, _| {
-            let is_blocked = slots.binary_search(&slot).is_ok() && !is_removable(slot);
+            let is_blocked = owned.contains(slot) && !is_removable(slot);
             if !is_blocked {
                 removals.marked.insert(slot);
             }
             is_blocked
         });
-        let marked = removals.marked.snapshot();
-        slots.retain(|&slot| match blocked.get(&slot) {
-            _ if marked.contains(&slot) => true,
-            Some(blocked) => blocked.sum != replica.slot_sum(slot),
-            None => replica.counters().has_dead(slot.into()) && !is_moving(installed, slot),
-        });
-        slots
+        let mut slots = removals.marked.snapshot();
+        slots.retain(|&slot| owned.contains(slot));
+        let changed = blocked.iter().filter(|&(&slot, blocked)| blocked.sum != replica.slot_sum(slot));
+        slots.extend(changed.map(|(&slot, _)| slot));
+        let dead = replica.counters().dead_slots(&owned.0).into_iter();
+        slots.extend(dead.filter(|&slot| !blocked.contains_key(&slot) && !is_moving(installed, slot)));
+        slots.into_iter().collect()
     }
 
     /// Adds the garbage of a slot to the wave. `blocked_sum`: the slot is blocked and has this sum, so its garbage is only counted.
