@@ -96,6 +96,9 @@ pub struct Arguments {
     /// What EXEC does with commands on keys of several hash slots.
     #[arg(long, env = "ANNULUS_CROSS_SLOT_TRANSACTIONS", value_enum, default_value_t)]
     cross_slot_transactions: CrossSlotTransactions,
+    /// Neither hold nor grant read leases. Every read then queries a quorum, and does not depend on the rates of clocks.
+    #[arg(long, env = "ANNULUS_NO_READ_LEASES")]
+    no_read_leases: bool,
     /// Memory for cached blocks of data, in bytes. Absent: a part of `--memory-bytes`.
     #[arg(long, env = "ANNULUS_CACHE_BYTES")]
     cache_bytes: Option<u64>,
@@ -257,6 +260,7 @@ fn limits(arguments: &Arguments, memory: &MemoryBudgets) -> Limits {
         peer_queue_bytes_max: bytes(memory.peers),
         disk_reserve_bytes: arguments.disk_reserve_bytes,
         object_cache_bytes_max: arguments.object_cache_bytes.unwrap_or(bytes(memory.object_cache)),
+        read_leases: !arguments.no_read_leases,
         redis: RedisSettings {
             acl_file: arguments.acl_file.clone(),
             given_users: arguments.peer_tls.as_ref().map(|folder| folder.join("users.acl")),

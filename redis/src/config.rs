@@ -56,6 +56,8 @@ pub struct Limits {
     pub request_timeout: Duration,
     /// How long one replica may take before another is asked in its place.
     pub replica_timeout: Duration,
+    /// Whether the node holds and grants read leases. Without them, no read depends on the rates of clocks.
+    pub read_leases: bool,
     /// Who may do what, and how RESP is served.
     pub redis: RedisSettings,
 }
@@ -127,6 +129,7 @@ impl Default for Limits {
             notes_max: 16,
             request_timeout: Duration::from_secs(5),
             replica_timeout: Duration::from_secs(1),
+            read_leases: true,
             redis: RedisSettings::default(),
         }
     }

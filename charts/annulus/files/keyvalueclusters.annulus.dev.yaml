@@ -197,6 +197,13 @@ spec:
                     minimum: 1.0
                     nullable: true
                     type: integer
+                  readLeases:
+                    description: |-
+                      Whether the first replica of a key may serve reads locally under a lease. This saves a round trip, but requires that the clocks of
+                      all nodes run at the same rate, within 5%. With `false`, every read queries `read` replicas. A change restarts the pods one at a
+                      time. Default: true.
+                    nullable: true
+                    type: boolean
                   sloppy:
                     description: "Whether the durable hint of a fallback may stand in for an unreachable replica. Absent: true."
                     nullable: true

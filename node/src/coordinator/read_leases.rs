@@ -18,8 +18,9 @@ impl Coordinator {
     /// Clients that know the ring ask that one.
     pub(super) fn may_have_lease(&self, installed: &Installed, list: &[MemberIndex], needed: usize) -> bool {
         let is_reached = |member: &&MemberIndex| installed.me == Some(**member) || self.is_up(**member);
-        // Of more holders, two may not be a majority.
-        needed == 2
+        self.parts.limits.read_leases
+            // Of more holders, two may not be a majority.
+            && needed == 2
             && list.len() <= 3
             && installed.me.is_some()
             && list.iter().find(is_reached) == installed.me.as_ref()
@@ -126,6 +127,7 @@ impl Coordinator {
     fn try_grant_lease(&self, asked: &GrantLease) -> Option<ReadLease> {
         let GrantLease { reader, epoch, slots, sums } = asked;
         let replica = &self.parts.replica;
+        self.parts.limits.read_leases.then_some(())?;
         // One that cannot be reached would hold writes up.
         self.parts.peers.by_node_id(*reader).filter(|peer| peer.is_up())?;
         self.peers_up_if_all_heed_leases()?;

@@ -391,6 +391,9 @@ fn arguments(cluster: &KeyValueCluster) -> Vec<String> {
     if redis.is_some_and(|redis| redis.cross_slot_transactions == CrossSlotTransactions::Refuse) {
         arguments.extend(["--cross-slot-transactions".to_owned(), "refuse".to_owned()]);
     }
+    if cluster.spec.consistency.as_ref().is_some_and(|consistency| consistency.read_leases == Some(false)) {
+        arguments.push("--no-read-leases".to_owned());
+    }
     arguments
 }
 

@@ -169,6 +169,11 @@ pub struct Consistency {
     /// Whether the durable hint of a fallback may stand in for an unreachable replica. Absent: true.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sloppy: Option<bool>,
+    /// Whether the first replica of a key may serve reads locally under a lease. This saves a round trip, but requires that the clocks of
+    /// all nodes run at the same rate, within 5%. With `false`, every read queries `read` replicas. A change restarts the pods one at a
+    /// time. Default: true.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub read_leases: Option<bool>,
 }
 
 /// The volume of each node.

@@ -252,6 +252,17 @@ fn users_come_from_a_secret() {
     }
 }
 
+#[test]
+fn disabling_read_leases_adds_a_flag_and_the_default_changes_no_pod() {
+    let with =
+        |value| built(&PLAIN.replace("spec:\n", &format!("spec:\n  consistency: {{readLeases: {value}}}\n")));
+    assert_eq!(pod(&with(true)), pod(&built(PLAIN)));
+    let mut expected = node(&built(PLAIN)).args.unwrap();
+    assert!(!expected.join(" ").contains("lease"));
+    expected.push("--no-read-leases".to_owned());
+    assert_eq!(node(&with(false)).args.unwrap(), expected);
+}
+
 /// What a person has declared is not sent unencrypted, unless that is said.
 #[test]
 fn clients_speak_tls_where_users_are_declared_or_the_spec_says_so() {
