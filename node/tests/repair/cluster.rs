@@ -32,8 +32,6 @@ pub struct Cluster {
     pub view: RingView,
     /// Bytes on connections between nodes, in both directions.
     pub wire: Arc<AtomicU64>,
-    /// How often something was written or read on them: about once for each frame, if there are few.
-    pub messages: Arc<AtomicU64>,
     /// How far all nodes' wall clocks are ahead of this machine's.
     pub ahead_ms: Arc<AtomicU64>,
     /// While set, nothing that nodes say to those whom they have called gets out.
@@ -135,7 +133,6 @@ impl Cluster {
             view: RingView::new(ring).unwrap(),
             wire: Arc::default(),
             ahead_ms: Arc::default(),
-            messages: Arc::default(),
             hold: Arc::default(),
             apart: Arc::default(),
             keys: None,
@@ -196,16 +193,15 @@ impl Cluster {
     /// What a node opens connections to the others with.
     fn connector(&self, node: usize) -> Connector {
         let (connect, ports) = (net::tcp_connector(), self.ports.clone());
-        let (wire, messages, hold, apart) =
-            (self.wire.clone(), self.messages.clone(), self.hold.clone(), self.apart.clone());
+        let (wire, hold, apart) = (self.wire.clone(), self.hold.clone(), self.apart.clone());
         Arc::new(move |address: String| {
             let port: u16 = address.rsplit_once(':').unwrap().1.parse().unwrap();
             let other = ports.iter().position(|ports| ports[2] == port).unwrap_or(usize::MAX);
-            let (wire, messages, hold, apart) = (wire.clone(), messages.clone(), hold.clone(), apart.clone());
+            let (wire, hold, apart) = (wire.clone(), hold.clone(), apart.clone());
             let connecting = connect(address);
             Box::pin(async move {
                 let ends = [node.min(other), node.max(other)];
-                Ok(BoxedIo::new(Counted { io: connecting.await?, ends, wire, messages, hold, apart }))
+                Ok(BoxedIo::new(Counted { io: connecting.await?, ends, wire, hold, apart }))
             })
         })
     }
@@ -259,7 +255,6 @@ struct Counted {
     io: BoxedIo,
     ends: [usize; 2],
     wire: Arc<AtomicU64>,
-    messages: Arc<AtomicU64>,
     hold: Arc<AtomicBool>,
     apart: Arc<Mutex<Option<[usize; 2]>>>,
 }
@@ -267,7 +262,6 @@ struct Counted {
 impl Counted {
     fn count(&self, bytes: usize) {
         self.wire.fetch_add(bytes as u64, Ordering::Relaxed);
-        self.messages.fetch_add(u64::from(bytes > 0), Ordering::Relaxed);
     }
 
     fn is_cut(&self) -> bool {

@@ -3,6 +3,7 @@
 
 mod ahead;
 mod backlog;
+mod blocked;
 mod bulk;
 mod cluster;
 mod collect;

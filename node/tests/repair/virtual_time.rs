@@ -1,21 +1,23 @@
-//! A ring of three nodes on tokio's paused clock, connected by pipes in memory. Timers and commits take virtual time, so a test can
+//! A ring of nodes on tokio's paused clock, connected by pipes in memory. Timers and commits take virtual time, so a test can
 //! assert how long background work takes, whatever the load of the machine.
 
 use super::cluster::{CLUSTER, incarnation};
 use annulus_node::config::Limits;
-use annulus_node::net::{BoxedIo, Connector, Incoming};
+use annulus_node::net::{self, BoxedIo, Connector, Incoming};
 use annulus_node::node::{self, Identity, Listeners, Resources};
 use annulus_node::replica::storage_key;
 use annulus_node::storage::{ActorIds, Change, Committer, Engine, MemoryEngine, Space};
 use annulus_proto::v1::SignedRing;
+use annulus_proto::v1::control_client::ControlClient;
 use dynamo::moves::{self, DesiredRing, Wanted};
 use dynamo::object::Object;
 use dynamo::ring::{RingView, to_json};
-use dynamo::token::HashKey;
+use dynamo::token::{HashKey, PartitionCount};
 use futures::StreamExt;
 use redis::aio::{MultiplexedConnection, PubSub};
 use redis::{AsyncConnectionConfig, RedisConnectionInfo};
 use std::io;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream, duplex, split};
@@ -24,8 +26,8 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tokio_util::sync::CancellationToken;
+use tonic::transport::Channel;
 
-const NODES: usize = 3;
 /// The wall clock at the start of a test.
 pub const START_MS: u64 = 1_800_000_000_000;
 const COMMIT_TIME: Duration = Duration::from_millis(2);
@@ -35,20 +37,36 @@ const PIPE_BYTES: usize = 64 << 10;
 type Port = Arc<Mutex<Option<mpsc::UnboundedSender<DuplexStream>>>>;
 
 pub struct VirtualRing {
-    pub engines: [Arc<MemoryEngine>; NODES],
+    pub engines: Vec<Arc<MemoryEngine>>,
+    pub limits: Limits,
+    pub network: Arc<Network>,
     /// The node that neither sends nor receives anything on connections between nodes.
     pub isolated: watch::Sender<Option<usize>>,
     /// A node whose wall clock stands still, and the time that it shows.
     pub stopped_clock: Arc<Mutex<Option<(usize, u64)>>>,
-    view: RingView,
+    pub view: RingView,
     began: Instant,
-    client_ports: [Port; NODES],
-    peer_ports: [Port; NODES],
+    client_ports: Vec<Port>,
+    peer_ports: Vec<Port>,
     running: Vec<(CancellationToken, JoinHandle<()>)>,
+}
+
+/// All connections between nodes.
+#[derive(Default)]
+pub struct Network {
+    /// One-way latency, in milliseconds.
+    pub latency_ms: AtomicU64,
+    /// The number of transmissions: one for each frame, if there are few.
+    pub messages: AtomicU64,
+    pub bytes: AtomicU64,
 }
 
 impl VirtualRing {
     pub fn new() -> Self {
+        Self::with(3, DesiredRing::default().partitions.get())
+    }
+
+    pub fn with(nodes: usize, partitions: u32) -> Self {
         let member = |node: usize| Wanted {
             incarnation: incarnation(node),
             name: format!("node-{node}"),
@@ -56,16 +74,23 @@ impl VirtualRing {
             client_address: format!("client:{node}"),
             ..Wanted::default()
         };
-        let desired = DesiredRing { members: (0..NODES).map(member).collect(), ..DesiredRing::default() };
+        let desired = DesiredRing {
+            members: (0..nodes).map(member).collect(),
+            partitions: PartitionCount::new(partitions).unwrap(),
+            ..DesiredRing::default()
+        };
         let ring = moves::create(CLUSTER.parse().unwrap(), HashKey([9; 16]), &desired).unwrap();
         Self {
-            engines: Default::default(),
+            engines: (0..nodes).map(|_| Arc::default()).collect(),
+            // Anti-entropy would add to the scans that tests count.
+            limits: Limits { disk_reserve_bytes: 0, repair_pause: Duration::from_secs(3600), ..Limits::default() },
+            network: Arc::default(),
             isolated: watch::Sender::new(None),
             stopped_clock: Arc::default(),
             view: RingView::new(ring).unwrap(),
             began: Instant::now(),
-            client_ports: Default::default(),
-            peer_ports: Default::default(),
+            client_ports: (0..nodes).map(|_| Port::default()).collect(),
+            peer_ports: (0..nodes).map(|_| Port::default()).collect(),
             running: Vec::new(),
         }
     }
@@ -84,10 +109,8 @@ impl VirtualRing {
 
     /// Starts all nodes, and waits until they are connected.
     pub async fn start(&mut self) {
-        // Anti-entropy would add to the scans that tests count.
-        let limits =
-            Limits { disk_reserve_bytes: 0, repair_pause: Duration::from_secs(3600), ..Limits::default() };
-        for node in 0..NODES {
+        let limits = self.limits.clone();
+        for node in 0..self.engines.len() {
             let ring = self.view.ring();
             let identity =
                 Identity { cluster: ring.cluster, incarnation: incarnation(node), name: format!("node-{node}") };
@@ -133,6 +156,21 @@ impl VirtualRing {
         PubSub::new(&RedisConnectionInfo::default(), connect(&self.client_ports[node]).unwrap()).await.unwrap()
     }
 
+    /// A connection to the Redis port.
+    pub fn socket(&self, node: usize) -> DuplexStream {
+        connect(&self.client_ports[node]).unwrap()
+    }
+
+    /// The operator's connection, which is not part of the [`Network`].
+    pub async fn control(&self, node: usize) -> ControlClient<Channel> {
+        let port = self.peer_ports[node].clone();
+        let connector: Connector =
+            Arc::new(move |_| Box::pin(std::future::ready(connect(&port).map(BoxedIo::new))));
+        ControlClient::new(
+            net::channel(&connector, &format!("peer:{node}"), Duration::from_secs(5)).await.unwrap(),
+        )
+    }
+
     fn resources(&self, node: usize, limits: &Limits) -> Resources {
         let (engine, overlays): (Arc<dyn Engine>, _) = (self.engines[node].clone(), node::overlays(limits));
         let callback = overlays.clone();
@@ -149,14 +187,15 @@ impl VirtualRing {
     }
 
     fn connector(&self, node: usize) -> Connector {
-        let (ports, isolated) = (self.peer_ports.clone(), self.isolated.subscribe());
+        let (ports, isolated, network) =
+            (self.peer_ports.clone(), self.isolated.subscribe(), self.network.clone());
         Arc::new(move |address: String| {
             let other: usize = address.rsplit_once(':').unwrap().1.parse().unwrap();
             let connected = connect(&ports[other]).map(|far| {
                 let (own, near) = duplex(PIPE_BYTES);
                 let ((from_near, to_near), (from_far, to_far)) = (split(near), split(far));
-                tokio::spawn(relay(from_near, to_far, [node, other], isolated.clone()));
-                tokio::spawn(relay(from_far, to_near, [node, other], isolated.clone()));
+                tokio::spawn(relay(from_near, to_far, [node, other], isolated.clone(), network.clone()));
+                tokio::spawn(relay(from_far, to_near, [node, other], isolated.clone(), network.clone()));
                 BoxedIo::new(own)
             });
             Box::pin(std::future::ready(connected))
@@ -186,14 +225,32 @@ async fn relay(
     mut to: impl AsyncWrite + Unpin,
     ends: [usize; 2],
     mut isolated: watch::Receiver<Option<usize>>,
+    network: Arc<Network>,
 ) -> io::Result<()> {
     let mut buffer = vec![0; PIPE_BYTES];
     loop {
         let bytes = from.read(&mut buffer).await?;
+        if let latency_ms @ 1.. = network.latency_ms.load(Relaxed) {
+            sleep(Duration::from_millis(latency_ms)).await;
+        }
         let is_open = isolated.wait_for(|node| node.is_none_or(|node| !ends.contains(&node))).await.is_ok();
         if bytes == 0 || !is_open {
             return to.shutdown().await;
         }
+        network.messages.fetch_add(1, Relaxed);
+        network.bytes.fetch_add(bytes as u64, Relaxed);
         to.write_all(&buffer[..bytes]).await?;
     }
+}
+
+/// The command of a line with single spaces between its arguments.
+pub fn command(line: &str) -> redis::Cmd {
+    let mut command = redis::Cmd::new();
+    command.arg(line.split(' ').collect::<Vec<_>>());
+    command
+}
+
+/// Runs the [`command`] of a line.
+pub async fn ask<T: redis::FromRedisValue>(client: &mut MultiplexedConnection, line: &str) -> T {
+    command(line).query_async(client).await.unwrap_or_else(|error| panic!("{line}: {error}"))
 }

@@ -43,6 +43,8 @@ pub struct Shared {
     programs: Runner,
     broker: Arc<Broker>,
     clock: AtomicU64,
+    /// The time at which the wall clock has stopped; zero: it runs.
+    pub stopped_at_ms: AtomicU64,
     /// Added to the wall clock.
     pub ahead_ms: AtomicU64,
     /// What every request is answered with, if set.
@@ -109,6 +111,7 @@ impl Memory {
             programs: Runner::new(Arc::new(limits.clone())),
             limits,
             clock: AtomicU64::new(1),
+            stopped_at_ms: AtomicU64::new(0),
             ahead_ms: AtomicU64::new(0),
             failure: Mutex::default(),
             read_only: Mutex::default(),
@@ -370,7 +373,8 @@ impl KeyValue for Memory {
 
     fn now_ms(&self) -> u64 {
         let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap();
-        now.as_millis() as u64 + self.ahead_ms.load(SeqCst)
+        let stopped_at_ms = Some(self.stopped_at_ms.load(SeqCst)).filter(|&at_ms| at_ms > 0);
+        stopped_at_ms.unwrap_or(now.as_millis() as u64) + self.ahead_ms.load(SeqCst)
     }
 
     fn overview(&self) -> Overview {

@@ -2,7 +2,7 @@
 
 use crate::memory::{acl_file, connect, exchange, is_ended};
 use annulus_redis::config::Limits;
-use annulus_redis::store::RequestError;
+use annulus_redis::store::{KeyValue, RequestError};
 use dynamo::hlc::Hlc;
 use dynamo::object::{Payload, Value};
 use std::sync::atomic::Ordering::SeqCst;
@@ -10,8 +10,10 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
+/// Checks the replies to requests, on a wall clock that stands still.
 pub async fn check(cases: &[(&str, &str)]) {
-    let (_served, mut connection) = connect(Limits::default()).await;
+    let (served, mut connection) = connect(Limits::default()).await;
+    served.store.stopped_at_ms.store(served.store.now_ms(), SeqCst);
     for (request, expected) in cases {
         let request = format!("{request}\r\n");
         exchange(&mut connection, request.as_bytes(), &format!("{expected}\r\n")).await;

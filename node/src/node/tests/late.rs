@@ -26,7 +26,7 @@ const HEARTBEAT: Duration = Duration::from_millis(100);
 /// What a peer answers to a request, by its number.
 pub(super) type Answering = Arc<dyn Fn(Request, u128) -> BoxFuture<'static, reply::Result> + Send + Sync>;
 
-fn peers(hello: Hello, answering: Answering) -> Connector {
+pub(super) fn peers(hello: Hello, answering: Answering) -> Connector {
     Arc::new(move |address: String| {
         let (near, far) = tokio::io::duplex(1 << 16);
         let node: u128 = address.rsplit(':').next().unwrap().parse().unwrap();
@@ -106,7 +106,11 @@ pub(super) async fn with_peers_that(answering: Answering) -> Holder {
 
 /// The same with peers that say this of themselves.
 pub(super) async fn with_peers_of(hello: Hello, answering: Answering) -> Holder {
-    let holder = Holder::start(peers(hello, answering)).await;
+    connected(Holder::start(peers(hello, answering)).await).await
+}
+
+/// Stores the key, and waits until the holder is connected to its peers.
+pub(super) async fn connected(holder: Holder) -> Holder {
     let parts = &holder.parts;
     let (key, epoch) = (b"key", holder.view.epoch());
     let stored = parts.replica.merge(holder.view.token(key), key, object(&["value"]), epoch).await;

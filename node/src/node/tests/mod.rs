@@ -99,6 +99,10 @@ struct Holder {
 
 impl Holder {
     async fn start(connector: Connector) -> Self {
+        Self::start_with(connector, |engine, limits| Resources::open(engine, limits, None).unwrap()).await
+    }
+
+    async fn start_with(connector: Connector, resources: fn(Arc<dyn Engine>, &Limits) -> Resources) -> Self {
         let wanted = |node: u128| Wanted {
             incarnation: Uuid::from_u128(node),
             name: format!("node-{node}"),
@@ -113,8 +117,7 @@ impl Holder {
         };
         let ring = moves::create(Uuid::nil(), HashKey([9; 16]), &wish).unwrap();
         let (engine, limits) = (Arc::new(HeldUp::default()), Limits::default());
-        let resources = Resources::open(engine.clone(), &limits, None).unwrap();
-        let resources = Resources { wall: Arc::new(|| NOW_MS), ..resources };
+        let resources = Resources { wall: Arc::new(|| NOW_MS), ..resources(engine.clone(), &limits) };
         let identity =
             Identity { cluster: Uuid::nil(), incarnation: Uuid::from_u128(1), name: String::from("node-1") };
         let stop = CancellationToken::new();

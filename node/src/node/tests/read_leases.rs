@@ -1,8 +1,11 @@
 //! Reading alone by a lease of another holder, and writes that wait for the node that does. See `replica::read_leases`.
 
-use super::late::{Answering, answer, with_peers_of, with_peers_that};
+use super::late::{Answering, answer, connected, peers};
 use super::{Holder, TIMEOUT, ballot, is_stored, object, until};
+use crate::config::Limits;
+use crate::node::{Resources, overlays};
 use crate::replica::READ_LEASE_TERM;
+use crate::storage::{ActorIds, Committer, Engine};
 use annulus_proto::v1::control_server::Control;
 use annulus_proto::v1::{
     Found, GrantLease, Hello, ReadLease, Request, RevokeLeases, StatusRequest, Stored, reply, request::Operation,
@@ -28,6 +31,20 @@ type Asked = Arc<Mutex<Vec<Operation>>>;
 
 fn hello() -> Hello {
     Hello { grants_read_leases: true, ..Hello::default() }
+}
+
+/// A holder that commits in a task. A paused clock would jump while a test waits for a committer's thread.
+async fn with_peers_of(hello: Hello, answering: Answering) -> Holder {
+    let resources = |engine: Arc<dyn Engine>, limits: &Limits| {
+        let (overlays, actor_ids) = (overlays(limits), ActorIds::open(engine.clone(), 1).unwrap());
+        let callback = overlays.clone();
+        let committer =
+            Committer::inline(engine.clone(), limits, Duration::from_millis(1), move |changes, stored| {
+                callback.committed(changes, stored.is_ok());
+            });
+        Resources { engine, committer, overlays, actor_ids, wall: Arc::new(|| super::NOW_MS), tls: None }
+    };
+    connected(Holder::start_with(peers(hello, answering), resources).await).await
 }
 
 /// A holder whose peers have the same, and grant it leases. One of them reads by a lease of the other.
@@ -98,12 +115,6 @@ async fn get_lease(holder: &Holder, key: &'static str, asked: &Asked) {
     assert!(tokio::time::timeout(TIMEOUT, leased).await.is_ok(), "there is no lease");
 }
 
-/// Whether a lease that was asked for after this time may have run out, since a thread has stood still. Tests that commit cannot pause the
-/// clock: it would jump while they wait for the committer's thread.
-fn may_have_run_out(began: Instant) -> bool {
-    began.elapsed() >= RELIED_ON
-}
-
 /// Another holder that has the same of a key's slot asks for a lease of this one. Returns whether it may read the slot alone.
 async fn is_leased(holder: &Holder, key: &'static str) -> bool {
     let sum = holder.parts.replica.slot_sum(slot(key.as_bytes()));
@@ -120,13 +131,11 @@ async fn grant_lease(holder: &Holder, key: &'static str, sum: u64) -> ReadLease 
     lease
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn keys_are_read_alone_while_the_lease_holds() {
     let (holder, asked) = with_leases().await;
     let keys: Vec<_> = holder.led_keys().collect();
     let [key, other, ..] = keys[..] else { panic!("{keys:?}") };
-    // From now on time passes only where something waits for it.
-    tokio::time::pause();
     get_lease(&holder, key, &asked).await;
     assert!(reads_alone(&holder, other, &asked).await, "one lease is for all slots");
     let plain = Consistency::default();
@@ -146,7 +155,7 @@ async fn keys_are_read_alone_while_the_lease_holds() {
     assert!(reads_alone(&holder, other, &asked).await);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn there_are_no_leases_while_a_node_of_an_earlier_release_can_be_reached() {
     let asked = Asked::default();
     let noted = asked.clone();
@@ -154,7 +163,7 @@ async fn there_are_no_leases_while_a_node_of_an_earlier_release_can_be_reached()
         noted.lock().extend(request.operation.clone());
         Box::pin(async move { answer(&request, from) })
     });
-    let holder = with_peers_that(answering).await;
+    let holder = with_peers_of(Hello::default(), answering).await;
     for _ in 0..3 {
         assert!(!reads_alone(&holder, holder.led_key(), &asked).await);
         tokio::time::sleep(Duration::from_millis(210)).await;
@@ -164,7 +173,7 @@ async fn there_are_no_leases_while_a_node_of_an_earlier_release_can_be_reached()
 }
 
 /// It takes neither hints nor repairs, so it would go on to show what both others have replaced.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_node_whose_disk_is_full_does_not_read_alone() {
     let (holder, asked) = with_leases().await;
     get_lease(&holder, holder.led_key(), &asked).await;
@@ -175,7 +184,7 @@ async fn a_node_whose_disk_is_full_does_not_read_alone() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn writes_wait_for_no_reader_that_has_something_else() {
     let (holder, _) = with_leases().await;
     let slot = slot(b"key");
@@ -184,7 +193,7 @@ async fn writes_wait_for_no_reader_that_has_something_else() {
     assert!(holder.parts.replica.read_leases.readers(slot, Instant::now()).is_empty());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_write_is_answered_once_the_reader_has_it_or_the_lease_is_revoked() {
     let (holder, asked) = with_leases().await;
     let payload = Payload::Bytes(Bytes::from_static(b"value"));
@@ -194,27 +203,24 @@ async fn a_write_is_answered_once_the_reader_has_it_or_the_lease_is_revoked() {
     assert!(asked.lock().contains(&Operation::RevokeLeases(RevokeLeases {})), "{:?}", asked.lock());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn coordinators_are_told_of_readers_or_answered_once_there_are_none() {
     let (holder, asked) = with_leases().await;
     let (key, slot) = (Bytes::from_static(b"key"), slot(b"key"));
-    let (placement_epoch, began) = (holder.view.epoch(), Instant::now());
+    let placement_epoch = holder.view.epoch();
     assert!(is_leased(&holder, "key").await);
     let store = |knows_readers, value| {
         let operation = Some(Operation::Store(object(&["value", value])));
         holder.send(Request { id: 1, key: key.clone(), placement_epoch, knows_readers, operation })
     };
-    let answer = store(true, "new").await;
-    let is_told = answer == reply::Result::Stored(Stored { readers: vec![READER], dated_ahead: 0 });
-    assert!(is_told || (is_stored(&answer) && may_have_run_out(began)), "{answer:?}");
+    assert_eq!(store(true, "new").await, reply::Result::Stored(Stored { readers: vec![READER], dated_ahead: 0 }));
     // An earlier release would count this copy at once.
     assert_eq!(store(false, "newer").await, reply::Result::Stored(Stored::default()));
-    let is_dropped = asked.lock().contains(&Operation::DropLease(slot.into()));
-    assert!(is_dropped || may_have_run_out(began), "{:?}", asked.lock());
+    assert!(asked.lock().contains(&Operation::DropLease(slot.into())), "{:?}", asked.lock());
     assert_eq!(store(true, "newest").await, reply::Result::Stored(Stored::default()));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn what_others_alone_have_stored_of_a_write_is_not_missed() {
     let (holder, asked, arrive) = with_slow_writes().await;
     let (coordinator, key) = (holder.coordinator.clone(), holder.led_key());
@@ -231,7 +237,7 @@ async fn what_others_alone_have_stored_of_a_write_is_not_missed() {
     assert!(!reads_alone(&holder, key, &asked).await, "only the others have what was answered");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_batch_that_others_are_told_of_first_is_not_missed() {
     let (holder, asked, _arrive) = with_slow_writes().await;
     let (coordinator, key) = (holder.coordinator.clone(), holder.led_key());
@@ -250,11 +256,10 @@ async fn a_batch_that_others_are_told_of_first_is_not_missed() {
     };
     write().await.unwrap().unwrap();
     until("others hear of the first", || told() == 2).await;
-    let began = Instant::now();
     get_lease(&holder, key, &asked).await;
     write().await.unwrap().unwrap();
     until("others hear of the second", || told() == 4).await;
-    assert!(reads_alone(&holder, key, &asked).await || may_have_run_out(began), "it has what it has written");
+    assert!(reads_alone(&holder, key, &asked).await, "it has what it has written");
 
     // The disk stands still, and the queue in front of it is full.
     let committer = holder.parts.replica.committer();
@@ -267,35 +272,24 @@ async fn a_batch_that_others_are_told_of_first_is_not_missed() {
 }
 
 /// Else it would be decided, and told to others, while the reader goes on to read what was before.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_batch_is_accepted_once_no_other_holder_reads_its_slot_alone() {
     let (holder, asked) = with_leases().await;
     let drops = || asked.lock().iter().filter(|asked| matches!(asked, Operation::DropLease(_))).count();
-    let began = Instant::now();
     assert!(is_leased(&holder, "key").await);
     let batch = holder.accept(&["key"], &["value", "new"]).await;
-    if may_have_run_out(began) {
-        // A reader that has not answered in time is granted nothing for a while.
-        while grant_lease(&holder, "key", 1).await.id.is_none() {
-            assert!(began.elapsed() < TIMEOUT, "no lease is granted any more");
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    } else {
-        assert_eq!(drops(), 1);
-    }
+    assert_eq!(drops(), 1);
     // Both lack it, and it may be decided.
     assert!(!is_leased(&holder, "another {key}").await);
     assert!(is_stored(&holder.ask(ballot("key", &Message::Decided(batch))).await));
     assert!(is_leased(&holder, "key").await);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_epoch_is_told_once_no_lease_of_those_before_holds() {
     let (holder, _) = with_leases().await;
     let began = Instant::now();
     holder.move_away().await;
-    // From now on time passes only where something waits for it.
-    tokio::time::pause();
     let status = holder.coordinator.status(tonic::Request::new(StatusRequest {})).await.unwrap().into_inner();
     assert!(
         status.epoch > holder.view.epoch() && began.elapsed() >= READ_LEASE_TERM,
