@@ -147,8 +147,7 @@ impl Coordinator {
                 Ok(reply::Result::Stored(Stored::default()))
             }
             Some(Operation::TellOfChanges(node)) => {
-                replica.changes.listen(uuid_from("incarnation", &node).map_err(invalid)?, replica.now_ms());
-                Ok(reply::Result::Stored(Stored::default()))
+                Ok(self.report_changes_to(uuid_from("incarnation", &node).map_err(invalid)?))
             }
             Some(Operation::Changed(changed)) => Ok(self.hear_of(&changed)),
             Some(Operation::Listeners(listeners)) => self.note_listeners(listeners).map_err(invalid),

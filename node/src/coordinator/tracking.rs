@@ -1,33 +1,94 @@
-//! `CLIENT TRACKING` across nodes: all holders of a key tell the nodes of tracking clients when it has changed. A holder that cannot be
-//! reached is made up for by the others.
+//! `CLIENT TRACKING ON BCAST` across nodes: every replica reports its changed keys to the nodes that have such clients.
+//!
+//! A write is on w replicas, so a node may miss the reports of fewer than w of them. After any larger gap its clients' whole caches are
+//! invalidated. The sender detects a lost report, and the receiver detects that it has lost contact, as in a pause or a network partition.
 
 use super::Coordinator;
-use crate::peers::Peer;
+use super::attempt::failed;
+use crate::peers::{Answer, Peer};
 use annulus_proto::uuid_bytes;
-use annulus_proto::v1::{Changed, Stored, reply, request::Operation};
+use annulus_proto::v1::{Changed, Stored, failure, reply, request::Operation};
 use bytes::Bytes;
+use parking_lot::Mutex;
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::time::{Instant, MissedTickBehavior};
+use uuid::Uuid;
 
-/// How often nodes are told. What changes is told of after one to two of these.
+/// Interval between reports, and between renewals of a subscription. A change is reported after one to two intervals.
 const TURN: Duration = Duration::from_millis(500);
-/// Most bytes of names in a message.
+/// A peer that has confirmed no renewal for this long is out of contact. Its subscription expires later.
+const CONTACT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum size of the keys in one report, in bytes.
 const TOLD_BYTES_MAX: usize = 1 << 20;
 
-/// Tells nodes of keys that change here, and has others tell this one.
+/// This node's subscriptions to the changes of its peers.
+struct Subscriptions {
+    since: Instant,
+    /// For each peer, when the last renewal that it confirmed was sent.
+    confirmed: Arc<Mutex<HashMap<Uuid, Instant>>>,
+    /// Whether changes could be missed at the previous check.
+    had_gap: bool,
+}
+
+/// Reports the keys that change on this node, and subscribes to those of other nodes while clients need them.
 pub async fn tell_of_changes(coordinator: Coordinator) {
+    let (broker, mut subscriptions) = (&coordinator.parts.broker, None);
     let mut turns = tokio::time::interval(TURN);
+    turns.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        let turns = tokio::select! {
+        let is_turn = tokio::select! {
             _ = turns.tick() => true,
-            () = coordinator.parts.broker.next_keeper() => false,
+            () = broker.next_keeper() => false,
         };
-        if coordinator.parts.broker.has_keepers() {
-            coordinator.ask_for_changes();
+        if broker.has_keepers() {
+            subscriptions.get_or_insert_with(Subscriptions::new).renew(&coordinator);
+        } else {
+            subscriptions = None;
         }
-        if turns {
+        if is_turn {
+            if subscriptions.as_mut().is_some_and(|subscriptions| subscriptions.check_for_gap(&coordinator)) {
+                broker.changed(None);
+            }
             coordinator.tell_changes();
         }
+    }
+}
+
+impl Subscriptions {
+    fn new() -> Self {
+        Self { since: Instant::now(), confirmed: Arc::default(), had_gap: false }
+    }
+
+    fn renew(&self, coordinator: &Coordinator) {
+        let (parts, now) = (&coordinator.parts, Instant::now());
+        let own = parts.ring.incarnation();
+        parts.replica.changes.listen(own, parts.replica.now_ms());
+        for peer in parts.peers.all().iter().filter(|peer| tells_of_changes(peer)) {
+            let (confirmed, node) = (self.confirmed.clone(), peer.incarnation());
+            let _ = peer.send(Bytes::new(), 0, Operation::TellOfChanges(uuid_bytes(own)), move |answer| {
+                if is_confirmed(&answer) {
+                    confirmed.lock().insert(node, now);
+                }
+            });
+        }
+    }
+
+    /// Whether a write since the previous check may have reached only replicas that were out of contact.
+    fn check_for_gap(&mut self, coordinator: &Coordinator) -> bool {
+        let Some(installed) = coordinator.parts.ring.load() else { return false };
+        let (ring, mut confirmed) = (installed.view.ring(), self.confirmed.lock());
+        confirmed.retain(|_, at| at.elapsed() < CONTACT_TIMEOUT);
+        let peers = ring.members.iter().filter(|member| installed.me != Some(member.index));
+        let silent = peers.filter(|peer| !confirmed.contains_key(&peer.incarnation));
+        let silent: Vec<_> = silent.map(|peer| peer.index).collect();
+        let has_gap = self.since.elapsed() >= CONTACT_TIMEOUT
+            && ring.partitions.iter().any(|placement| {
+                let (list, (_, w)) = (&placement.preference, ring.quorums.of_list(placement.preference.len()));
+                list.iter().filter(|member| silent.contains(member)).count() >= w.max(1)
+            });
+        std::mem::replace(&mut self.had_gap, has_gap) || has_gap
     }
 }
 
@@ -41,11 +102,11 @@ impl Coordinator {
         }
     }
 
-    fn ask_for_changes(&self) {
-        let (replica, own) = (&self.parts.replica, self.parts.ring.incarnation());
-        replica.changes.listen(own, replica.now_ms());
-        for peer in self.parts.peers.all().iter().filter(|peer| tells_of_changes(peer)) {
-            let _ = peer.send(Bytes::new(), 0, Operation::TellOfChanges(uuid_bytes(own)), drop);
+    /// Starts or renews the subscription of another node. It is not confirmed while reports cannot be delivered to that node.
+    pub(super) fn report_changes_to(&self, node: Uuid) -> reply::Result {
+        match self.parts.replica.changes.listen(node, self.parts.replica.now_ms()) {
+            true => reply::Result::Stored(Stored::default()),
+            false => failed(failure::Code::Unavailable, "reports of changed keys were not delivered"),
         }
     }
 
@@ -69,15 +130,28 @@ impl Coordinator {
             }
         }
         messages.retain(|message| message.any || !message.keys.is_empty());
+        let everything = [Changed { keys: Vec::new(), any: true }];
         for node in nodes {
-            let peer = self.parts.peers.by_incarnation(node);
-            for message in &messages {
-                match &peer {
-                    Some(peer) => _ = peer.send(Bytes::new(), 0, Operation::Changed(message.clone()), drop),
-                    None if node == self.parts.ring.incarnation() => _ = self.hear_of(message),
-                    None => {}
+            let messages = if self.parts.replica.changes.take_gap(node) { &everything[..] } else { &messages };
+            match self.parts.peers.by_incarnation(node) {
+                Some(peer) => messages.iter().for_each(|message| self.send_changes(&peer, message)),
+                None if node == self.parts.ring.incarnation() => {
+                    messages.iter().for_each(|message| _ = self.hear_of(message));
                 }
+                None => {}
             }
+        }
+    }
+
+    fn send_changes(&self, peer: &Arc<Peer>, message: &Changed) {
+        let (replica, node) = (self.parts.replica.clone(), peer.incarnation());
+        let sent = peer.send(Bytes::new(), 0, Operation::Changed(message.clone()), move |answer| {
+            if !is_confirmed(&answer) {
+                replica.changes.note_gap(node);
+            }
+        });
+        if sent.is_err() {
+            self.parts.replica.changes.note_gap(node);
         }
     }
 
@@ -93,4 +167,8 @@ impl Coordinator {
 
 fn tells_of_changes(peer: &Arc<Peer>) -> bool {
     peer.hello().tells_of_changes
+}
+
+fn is_confirmed(answer: &Answer) -> bool {
+    matches!(answer, Ok(reply::Result::Stored(_)))
 }

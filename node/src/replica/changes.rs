@@ -18,12 +18,20 @@ const NAME_BYTES: usize = 64;
 /// Which keys have changed lately, if any node has asked.
 #[derive(Default)]
 pub struct Changes {
-    /// Nodes that are told, and until when, in milliseconds since 1970.
-    listeners: Mutex<BTreeMap<Uuid, u64>>,
+    /// The nodes that receive reports, by incarnation.
+    listeners: Mutex<BTreeMap<Uuid, Listener>>,
     /// Whether there is any. Keys are changed all the time, and hardly ever does anyone ask.
     is_any: AtomicBool,
     /// Those of this turn, and of the one before.
     names: Mutex<[Names; 2]>,
+}
+
+#[derive(Default)]
+struct Listener {
+    /// When its subscription expires, in milliseconds since 1970.
+    until_ms: u64,
+    /// Whether a report to it may have been lost, and nothing has been sent since to make up for that.
+    has_gap: bool,
 }
 
 /// Names of keys, as clients know them.
@@ -37,10 +45,23 @@ pub struct Names {
 }
 
 impl Changes {
-    /// A node is told from now on, or goes on being told.
-    pub fn listen(&self, node: Uuid, now_ms: u64) {
-        self.listeners.lock().insert(node, now_ms + LASTS_MS);
+    /// Starts or renews the subscription of a node. Returns `false` if reports to it were [lost](Self::note_gap).
+    pub fn listen(&self, node: Uuid, now_ms: u64) -> bool {
+        let mut listeners = self.listeners.lock();
+        let listener = listeners.entry(node).or_default();
+        listener.until_ms = now_ms + LASTS_MS;
         self.is_any.store(true, Ordering::SeqCst);
+        !listener.has_gap
+    }
+
+    /// Records that a report to a node may have been lost.
+    pub fn note_gap(&self, node: Uuid) {
+        self.listeners.lock().entry(node).and_modify(|listener| listener.has_gap = true);
+    }
+
+    /// Returns whether there was a gap, which the caller has to close by reporting that any key may have changed.
+    pub fn take_gap(&self, node: Uuid) -> bool {
+        self.listeners.lock().get_mut(&node).is_some_and(|listener| take(&mut listener.has_gap))
     }
 
     /// A key holds something else than before.
@@ -71,7 +92,7 @@ impl Changes {
     /// been answered.
     pub fn turn(&self, now_ms: u64) -> (Vec<Uuid>, Names) {
         let mut listeners = self.listeners.lock();
-        listeners.retain(|_, until_ms| *until_ms > now_ms);
+        listeners.retain(|_, listener| listener.until_ms > now_ms);
         self.is_any.store(!listeners.is_empty(), Ordering::SeqCst);
         let mut names = self.names.lock();
         let [now, before] = &mut *names;

@@ -5,6 +5,7 @@ mod ahead;
 mod backlog;
 mod blocked;
 mod bulk;
+mod caching;
 mod cluster;
 mod collect;
 mod converge;

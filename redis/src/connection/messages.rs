@@ -29,10 +29,10 @@ impl<IO: ClientIo> Connection<'_, IO> {
         };
         let reads = |spec: &Spec| spec.access == Access::Read || spec.group == "scripting";
         for (spec, arguments) in carried_out().filter(|(spec, _)| keeps && reads(spec)) {
-            spec.keys_of(arguments).for_each(|key| tracking.note(key, command.number));
+            spec.keys_of(arguments).for_each(|key| tracking.note(command.number, Access::Read, key));
         }
         for (spec, arguments) in carried_out().filter(|(spec, _)| spec.access == Access::Write) {
-            spec.keys_of(arguments).for_each(|key| tracking.wrote(key, command.number));
+            spec.keys_of(arguments).for_each(|key| tracking.note(command.number, Access::Write, key));
         }
     }
 

@@ -1,16 +1,16 @@
-//! CLIENT TRACKING, for clients that keep copies of what they read.
+//! `CLIENT TRACKING`, for clients that cache what they read.
 //!
-//! No node hears of every change of a key. So a client is told to forget each key soon after it has read it, changed or not, as
-//! a Redis server with a small table of tracked keys does: no copy is used for much longer than [`COPY_LASTS`]. What it writes
-//! itself it is told to forget at once.
+//! No node sees every change of a key. So each key is invalidated [`COPY_LASTS`] after it was read, changed or not, as on a Redis
+//! server with a small tracking table. A key that the client writes itself is invalidated immediately.
 //!
-//! With BCAST the node does not know what the client keeps. While there is such a client, holders tell its node of all keys that change.
-//! Nodes of earlier commits do not: as long as there is one, it is told to forget everything each time.
+//! With `BCAST` the node does not know what the client caches, so replicas report all changed keys to it. Nodes of earlier commits do
+//! not: while one is up, the whole cache is invalidated at that interval.
 
 use crate::broker::{Delivery, Mailbox};
+use crate::catalogue::table::Access;
 use crate::protocol::reply::Reply;
 use bytes::Bytes;
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{HashSet, VecDeque};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::Context;
@@ -23,6 +23,8 @@ const COPY_LASTS: Duration = Duration::from_secs(1);
 const KEYS_TOLD_MAX: usize = 1000;
 /// With so many keys the client gets the message at once.
 const KEYS_MAX: usize = 10_000;
+/// A connection with no command in flight retains capacity for at most this many keys.
+const RETAINED_KEYS_MAX: usize = 64;
 
 /// Which keys a client keeps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,15 +67,14 @@ pub(crate) struct Tracking {
     pub(crate) is_broken: bool,
     /// What CLIENT CACHING said of the next command.
     pub(crate) next: Option<bool>,
-    /// Keys that it has read and keeps, and the number of the last command that read any.
+    /// Keys of the commands in flight, in order, each with the number of its command.
+    in_flight: VecDeque<(u64, Access, Bytes)>,
+    /// Keys whose values the client has been sent, and caches.
     read: HashSet<Bytes>,
-    last_read: u64,
     /// Runs while it keeps some.
     timer: Option<Pin<Box<Sleep>>>,
     /// Keys that have changed, if it keeps any.
     pub(crate) changed: Option<Arc<Mailbox>>,
-    /// Keys to forget once the command of this number is answered, which has read or written them.
-    due: BTreeMap<u64, Vec<Bytes>>,
 }
 
 impl Tracking {
@@ -88,31 +89,21 @@ impl Tracking {
         }
     }
 
-    /// The command of this number reads a key that the client keeps.
-    pub(crate) fn note(&mut self, key: &Bytes, number: u64) {
-        // A slice of what was read would keep all of it.
-        self.read.insert(Bytes::copy_from_slice(key));
-        self.last_read = number;
-    }
-
-    /// The command of this number writes a key.
-    pub(crate) fn wrote(&mut self, key: &Bytes, number: u64) {
-        let Wishes { kept, no_loop, prefixes, .. } = &self.wishes;
-        if *no_loop {
-            return;
-        }
-        let may_keep = match kept {
-            Some(Kept::Anything) => prefixes.is_empty() || prefixes.iter().any(|prefix| key.starts_with(prefix)),
-            _ => self.read.remove(key),
-        };
-        if may_keep {
-            self.due.entry(number).or_default().push(Bytes::copy_from_slice(key));
+    /// Records that the command of this number writes a key, or reads one that the client caches.
+    pub(crate) fn note(&mut self, number: u64, access: Access, key: &Bytes) {
+        if access == Access::Read || !self.wishes.no_loop {
+            // A slice would retain the whole read buffer.
+            self.in_flight.push_back((number, access, Bytes::copy_from_slice(key)));
         }
     }
 
-    /// What the client is to forget now; `None`: the task is woken when there is something. `first` is the number of the first
-    /// command that has yet to be answered, and `hears` whether all changes are heard of.
+    /// Returns the next invalidation, or arranges for the task to be woken when there is one. `first` is the number of the first
+    /// unanswered command, and `hears` whether all nodes report their changes.
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>, first: u64, hears: bool) -> Option<Forgotten> {
+        let written = self.finish_commands(first);
+        if !written.is_empty() {
+            return Some(Forgotten::Keys(written));
+        }
         let anything = self.wishes.kept == Some(Kept::Anything);
         while anything || !self.read.is_empty() {
             let timer = self.timer.get_or_insert_with(|| Box::pin(sleep(COPY_LASTS)));
@@ -124,15 +115,33 @@ impl Tracking {
                 return Some(Forgotten::Everything);
             }
             if !self.read.is_empty() {
-                self.due.entry(self.last_read).or_default().extend(std::mem::take(&mut self.read));
+                return Some(Forgotten::Keys(std::mem::take(&mut self.read).into_iter().collect()));
             }
         }
-        if let Some(forgotten) = self.changed.as_ref().and_then(|changed| heard(changed, cx)) {
-            return Some(forgotten);
+        self.changed.as_ref().and_then(|changed| heard(changed, cx))
+    }
+
+    /// Applies the commands before `first`, which are answered, and returns the cached keys that they wrote. A command in flight, which
+    /// may block for good, delays no invalidation.
+    fn finish_commands(&mut self, first: u64) -> Vec<Bytes> {
+        let (Wishes { kept, prefixes, .. }, mut written) = (&self.wishes, Vec::new());
+        while let Some((_, access, key)) = self.in_flight.pop_front_if(|(number, ..)| *number < first) {
+            if access == Access::Read {
+                self.read.insert(key);
+                continue;
+            }
+            let may_be_cached = match kept {
+                Some(Kept::Anything) => {
+                    prefixes.is_empty() || prefixes.iter().any(|prefix| key.starts_with(prefix))
+                }
+                _ => self.read.remove(&key),
+            };
+            written.extend(may_be_cached.then_some(key));
         }
-        let unanswered = self.due.split_off(&first);
-        let answered = std::mem::replace(&mut self.due, unanswered);
-        (!answered.is_empty()).then(|| Forgotten::Keys(answered.into_values().flatten().collect()))
+        if self.in_flight.is_empty() {
+            self.in_flight.shrink_to(RETAINED_KEYS_MAX);
+        }
+        written
     }
 }
 
