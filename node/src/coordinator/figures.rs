@@ -67,7 +67,7 @@ impl Coordinator {
             name: parts.name.clone(),
             epoch: installed.as_ref().map_or(0, |installed| installed.view.epoch()),
             keys: stored.live,
-            databases: parts.replica.counters().by_database(&stored),
+            databases: parts.replica.keys_by_database(&stored),
             bytes: stored.bytes,
             hints,
             hint_bytes,

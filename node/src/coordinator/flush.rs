@@ -9,10 +9,10 @@
 
 use super::attempt::{failed, forward_timeout};
 use super::{Coordinator, RequestError};
-use crate::peers::PeerError;
+use crate::peers::{Peer, PeerError};
 use crate::replica::READ_LEASE_TERM;
 use crate::ring_state::Installed;
-use annulus_proto::v1::{AnnounceFlush, Flush, failure, reply, request::Operation};
+use annulus_proto::v1::{AnnounceFlush, Flush, Read, failure, reply, request::Operation};
 use annulus_redis::database::Database;
 use bytes::Bytes;
 use dynamo::hlc::{Clock, Hlc};
@@ -20,7 +20,10 @@ use dynamo::preference::MemberIndex;
 use dynamo::ring::{LEVEL_NOTES, Member};
 use dynamo::transaction::{Accepting, Lists};
 use futures::future::join_all;
+use futures::stream::{FuturesUnordered, StreamExt};
 use std::collections::BTreeMap;
+use std::future::ready;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
@@ -78,6 +81,25 @@ impl Coordinator {
             tokio::time::sleep(READ_LEASE_TERM).await;
         }
         Ok(times.is_of_all)
+    }
+
+    /// Learns of all acknowledged flushes, which this node may have missed while it was paused or cut off. Reads and transactions do so
+    /// from their quorums; this is for requests that have none.
+    ///
+    /// A flush has reached a majority of every preference list, and replies carry the flush times of their sender. So half of any one list
+    /// is enough, and a peer that hangs delays nothing. If too few answer, the caller continues with what this node knows.
+    pub(super) async fn catch_up_on_flushes(&self, installed: &Installed) {
+        let (peers, is_me) = (&self.parts.peers, |member: &&MemberIndex| installed.me == Some(**member));
+        let is_up =
+            |member: &&MemberIndex| is_me(member) || peers.by_index(**member).is_some_and(|peer| peer.is_up());
+        let half = |list: &[MemberIndex]| list.len().div_ceil(2);
+        let mut lists = installed.view.ring().partitions.iter().map(|placement| &placement.preference);
+        let reachable = lists.clone().find(|list| list.iter().filter(is_up).count() >= half(list));
+        let Some(list) = reachable.or_else(|| lists.next()) else { return };
+        let needed = half(list) - list.iter().filter(is_me).count();
+        let asked = list.iter().filter(|member| !is_me(member)).filter_map(|member| peers.by_index(*member));
+        let answers = asked.map(ping).collect::<FuturesUnordered<_>>().filter(|has_answered| ready(*has_answered));
+        let _ = timeout(self.parts.limits.replica_timeout, answers.take(needed).count()).await;
     }
 
     /// Tells all members that can be reached.
@@ -163,6 +185,15 @@ impl Coordinator {
             }
             Err(error) => self.refusal(error),
         }
+    }
+}
+
+/// Whether a peer answers an empty read. It may have closed its stream while this node was paused, so a lost request is sent again.
+async fn ping(peer: Arc<Peer>) -> bool {
+    let request = || peer.request(Bytes::new(), 0, Operation::Read(Read::default()));
+    match request().await {
+        Err(PeerError::Lost) => request().await.is_ok(),
+        answer => answer.is_ok(),
     }
 }
 

@@ -37,6 +37,7 @@ impl Coordinator {
         let Some(placement) = installed.view.placement(partition) else {
             return Err(RequestError::Invalid(format!("there is no partition {partition}")));
         };
+        self.catch_up_on_flushes(&installed).await;
         let list = &placement.preference;
         let wanted = installed.view.ring().quorums.of_list(list.len()).0.max(1);
         let read =
@@ -179,6 +180,7 @@ impl Coordinator {
     /// Keys of database 0 that clients see, in the partitions that this node owns and those of which all members before it are away.
     pub(super) async fn count_own_keys(&self, away: &BTreeSet<MemberIndex>) -> Result<u64, ReplicaError> {
         let Some(installed) = self.parts.ring.load() else { return Ok(0) };
+        self.catch_up_on_flushes(&installed).await;
         let partitions = counted_by_this_node(&installed, away);
         let count = installed.view.count();
         let slots = partitions.iter().flat_map(|&partition| token::slots(partition, count));

@@ -212,9 +212,16 @@ impl Peers {
 
     /// Takes note of databases that were flushed.
     async fn learn_of_flushes(&self, until: &[u64]) {
-        if let Err(error) = self.replica.flush(until).await {
-            tracing::warn!(%error, "cannot store until when databases were flushed");
+        if until.is_empty() {
+            return;
         }
+        // The replies on this stream do not wait for the disk. Whatever is written because of them is queued behind the flush.
+        let stored = self.replica.begin_flush(until).await;
+        tokio::spawn(async move {
+            if let Err(error) = stored.await {
+                tracing::warn!(%error, "cannot store until when databases were flushed");
+            }
+        });
     }
 
     /// Takes the ring that came with a frame of this epoch. One that is not newer is not looked at.

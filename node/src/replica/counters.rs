@@ -36,7 +36,7 @@ struct Count {
     since_flush: SinceFlush,
 }
 
-/// How many keys of database 0 a hash slot has that were written since that was flushed last.
+/// The number of keys written since the last flush: of database 0 in one hash slot, or of another database in all.
 #[derive(Debug, Default)]
 struct SinceFlush {
     /// The number of that flush, and below it the count. Zero: it is not known.
@@ -48,6 +48,39 @@ struct SinceFlush {
 /// Bits of the count. A flush that comes while a key is counted changes the number above it.
 const SINCE_FLUSH_BITS: u32 = 48;
 
+impl SinceFlush {
+    fn keys(&self) -> Option<u64> {
+        let keys = self.keys.load(SeqCst);
+        (keys > 0).then_some(keys & ((1 << SINCE_FLUSH_BITS) - 1))
+    }
+
+    /// Starts the count for the flush of this number. It stays unknown if a later key has been written already.
+    fn restart(&self, number: u64, until: Hlc) {
+        // In this order: a concurrent write is seen here, or sees the number.
+        self.keys.store(number << SINCE_FLUSH_BITS, SeqCst);
+        if self.newest.load(SeqCst) > until.0 {
+            self.keys.store(0, SeqCst);
+        }
+    }
+
+    fn replace(&self, database: u8, flushed_until: &AtomicU64, before: Weight, after: Weight) {
+        // First, so that a flush sees this write or is seen below.
+        self.newest.fetch_max(after.written.0, SeqCst);
+        let _ = self.keys.fetch_update(SeqCst, SeqCst, |keys| {
+            let until = Hlc(flushed_until.load(SeqCst));
+            let counts = |weight: Weight| {
+                u64::from(weight.live > 0 && weight.database == database && weight.written > until)
+            };
+            let (before, after) = (counts(before), counts(after));
+            (keys > 0 && before != after).then(|| {
+                let counted = keys + after - before;
+                // A removed key was never counted if a wrong clock had dated it after the flush.
+                if counted >> SINCE_FLUSH_BITS == keys >> SINCE_FLUSH_BITS { counted } else { 0 }
+            })
+        });
+    }
+}
+
 /// Counts of everything that is here.
 #[derive(Debug)]
 pub struct Counters {
@@ -56,8 +89,10 @@ pub struct Counters {
     databases: [AtomicI64; DATABASES],
     /// Objects with more [notes](Object::notes) than this are looked at, too.
     notes_max: AtomicUsize,
-    /// Until when database 0 was flushed, and how often since the node has started.
-    flushed_until: AtomicU64,
+    /// For each database except 0, which is counted by hash slot.
+    databases_since_flush: [SinceFlush; DATABASES],
+    /// Until when each database was flushed, and the number of flushes since the node started.
+    flushed_until: [AtomicU64; DATABASES],
     flushes: AtomicU64,
 }
 
@@ -130,7 +165,8 @@ impl Default for Counters {
             slots: (0..SLOTS).map(nothing).collect(),
             databases: Default::default(),
             notes_max: AtomicUsize::new(usize::MAX),
-            flushed_until: AtomicU64::new(0),
+            databases_since_flush: Default::default(),
+            flushed_until: Default::default(),
             flushes: AtomicU64::new(0),
         }
     }
@@ -152,7 +188,11 @@ impl Counters {
         count.items.fetch_add(after.items - before.items, Ordering::Relaxed);
         count.bytes.fetch_add(after.bytes - before.bytes, Ordering::Relaxed);
         count.dead.fetch_add(after.dead() - before.dead(), Ordering::Relaxed);
-        self.count_since_flush(&count.since_flush, before, after);
+        count.since_flush.replace(0, &self.flushed_until[0], before, after);
+        let database = after.database.max(before.database);
+        if let Some(count) = self.databases_since_flush.get(usize::from(database)).filter(|_| database > 0) {
+            count.replace(database, &self.flushed_until[usize::from(database)], before, after);
+        }
         let dead_from_ms = after.dead_from_ms.filter(|&due_ms| due_ms > 0);
         let notes_much = after.notes > self.notes_max.load(Ordering::Relaxed);
         let notes_from_ms = notes_much.then_some(after.written.millis().saturating_add(NOTES_PAUSE_MS));
@@ -165,45 +205,27 @@ impl Counters {
         }
     }
 
-    fn count_since_flush(&self, count: &SinceFlush, before: Weight, after: Weight) {
-        // First of all, so that a flush sees it, or is seen below.
-        count.newest.fetch_max(after.written.0, SeqCst);
-        let _ = count.keys.fetch_update(SeqCst, SeqCst, |keys| {
-            let until = Hlc(self.flushed_until.load(SeqCst));
-            let counts = |weight: Weight| u64::from(weight.live > weight.elsewhere && weight.written > until);
-            let (before, after) = (counts(before), counts(after));
-            (keys > 0 && before != after).then(|| {
-                let counted = keys + after - before;
-                // One that is gone was not counted if a wrong clock had written it, later than the flush.
-                if counted >> SINCE_FLUSH_BITS == keys >> SINCE_FLUSH_BITS { counted } else { 0 }
-            })
-        });
-    }
-
-    /// Database 0 was flushed until this time. From now on, keys that are written later are counted, but for hash slots that have some
-    /// already.
-    pub(super) fn flushed(&self, until: Hlc) {
-        self.flushed_until.fetch_max(until.0, SeqCst);
+    /// A database was flushed until this time. From now on, keys that are written later are counted, unless there are some already.
+    pub(super) fn database_flushed(&self, database: usize, until: Hlc) {
+        let Some(flushed_until) = self.flushed_until.get(database) else { return };
+        flushed_until.fetch_max(until.0, SeqCst);
         let number = self.flushes.fetch_add(1, SeqCst) % u64::from(u16::MAX) + 1;
-        for SinceFlush { keys, newest } in self.slots.iter().map(|count| &count.since_flush) {
-            // In this order: who writes now is seen here, or sees the number.
-            keys.store(number << SINCE_FLUSH_BITS, SeqCst);
-            if newest.load(SeqCst) > until.0 {
-                keys.store(0, SeqCst);
-            }
+        match database {
+            0 => self.slots.iter().for_each(|count| count.since_flush.restart(number, until)),
+            _ => self.databases_since_flush[database].restart(number, until),
         }
     }
 
     /// Nothing is counted yet, and database 0 was flushed until this time.
     pub(super) fn since(until: Hlc) -> Self {
         let counters = Self::default();
-        counters.flushed(until);
+        counters.database_flushed(0, until);
         counters
     }
 
     /// All that is counted was written after this flush of database 0, and before now.
     pub(super) fn all_are_since(&self, until: Hlc, now: Hlc) {
-        self.flushed(until);
+        self.database_flushed(0, until);
         for (slot, count) in self.slots.iter().enumerate() {
             count.since_flush.newest.store(now.0, SeqCst);
             count.since_flush.keys.fetch_add(self.keys(slot), SeqCst);
@@ -214,8 +236,12 @@ impl Counters {
     /// written to it meanwhile.
     #[must_use]
     pub fn keys_since_flush(&self, slot: usize) -> Option<u64> {
-        let keys = self.slots.get(slot)?.since_flush.keys.load(SeqCst);
-        (keys > 0).then_some(keys & ((1 << SINCE_FLUSH_BITS) - 1))
+        self.slots.get(slot)?.since_flush.keys()
+    }
+
+    /// The number of keys written to a database other than 0 since it was flushed, if that is known.
+    pub(super) fn database_keys_since_flush(&self, database: usize) -> Option<u64> {
+        self.databases_since_flush.get(database)?.keys()
     }
 
     /// Keys of database 0 that hold something in a hash slot, with those that were flushed.
@@ -434,15 +460,15 @@ mod tests {
         counters.replace(token, nothing, weight("a", 10));
         counters.replace(token, nothing, weight("b", 10));
         assert_eq!(keys(), None, "there was none");
-        counters.flushed(Hlc::from_wall(20));
+        counters.database_flushed(0, Hlc::from_wall(20));
         assert_eq!(keys(), Some(0));
         counters.replace(token, weight("a", 10), weight("a", 30));
         counters.replace(token, nothing, weight("late", 15));
         counters.replace(token, weight("b", 10), nothing);
         assert_eq!((keys(), counters.keys(token.slot().into())), (Some(1), 2));
-        counters.flushed(Hlc::from_wall(25));
+        counters.database_flushed(0, Hlc::from_wall(25));
         assert_eq!(keys(), None, "a was written after that, when only the flush before was known");
-        counters.flushed(Hlc::from_wall(40));
+        counters.database_flushed(0, Hlc::from_wall(40));
         assert_eq!(keys(), Some(0));
     }
 }

@@ -6,9 +6,10 @@
 
 mod announced;
 
+use super::counters::Sum;
 use super::{Counters, Replica, ReplicaError, token_and_key};
 use crate::fault_injection;
-use crate::storage::{Change, Engine, EngineError, ScanRange, Space};
+use crate::storage::{Change, Engine, EngineError, ScanRange, Space, Submitted};
 use announced::AnnouncedFlushes;
 use annulus_redis::database::{Database, is_of_another};
 use bytes::Bytes;
@@ -31,6 +32,8 @@ pub(super) struct Flushed {
     until: Vec<AtomicU64>,
     /// Grows before and after each change, so that it differs for whoever has seen a part of one. Zero: none was ever flushed.
     version: AtomicU64,
+    /// For each database, the version at which it was last flushed.
+    versions: Vec<AtomicU64>,
     /// For each hash slot how often something was noted that may be left and is not shown; zero: nothing is.
     left: Vec<AtomicU64>,
     /// Held while they change, and until that is queued: so the last one to be stored is the newest.
@@ -45,7 +48,13 @@ impl Flushed {
         let version = AtomicU64::new(u64::from(known.len() > 0));
         let until = Database::all().map(|_| AtomicU64::new(known.next().unwrap_or(0))).collect();
         let left = (0..SLOTS).map(|_| AtomicU64::new(0)).collect();
-        Ok(Self { until, version, left, queuing: Mutex::new(()), announced: AnnouncedFlushes::default() })
+        let (versions, announced) = (Database::all().map(|_| AtomicU64::new(0)).collect(), Default::default());
+        Ok(Self { until, version, versions, left, queuing: Mutex::new(()), announced })
+    }
+
+    fn raise_version(&self, databases: &[usize]) {
+        let version = self.version.fetch_add(1, SeqCst) + 1;
+        databases.iter().for_each(|&database| self.versions[database].store(version, SeqCst));
     }
 
     pub(super) fn newest(&self) -> Hlc {
@@ -109,44 +118,50 @@ impl Replica {
         self.flushed_until()
     }
 
-    /// A number that grows with each flush. What a transaction has read is to be read again if it has grown since.
+    /// A number that grows with each flush of any database.
     #[must_use]
     pub fn flushes(&self) -> u64 {
         self.flushed.version.load(SeqCst)
     }
 
-    /// Hides what databases held until these times, and returns once that is durable. All that is written here from now on is later.
+    /// The value of [`flushes`](Self::flushes) when a database was last flushed. A transaction has to read a key again if this is greater
+    /// than that number was before the read.
+    #[must_use]
+    pub fn last_flush(&self, database: Database) -> u64 {
+        self.flushed.versions.get(usize::from(database.number())).map_or(0, |version| version.load(SeqCst))
+    }
+
+    /// Hides what databases held until these times, and returns once that is durable. Later writes on this node get later timestamps.
     ///
     /// # Errors
-    /// If it could not be stored. It is hidden until the next start all the same.
+    /// If it could not be stored. The data is hidden until the next start nevertheless.
     pub async fn flush(&self, until: &[u64]) -> Result<(), ReplicaError> {
-        if until.is_empty() {
-            return Ok(());
+        if !until.is_empty() {
+            self.begin_flush(until).await.await?;
         }
+        Ok(())
+    }
+
+    /// Like [`flush`](Self::flush), but returns as soon as the data is hidden and the times are queued for the disk.
+    pub async fn begin_flush(&self, until: &[u64]) -> Submitted {
         let reservation = self.committer().reserve_control().await;
-        let stored = {
-            let _queuing = self.flushed.queuing.lock();
-            let before = self.flushed_until();
-            if until.iter().enumerate().any(|(at, until)| before.get(at).is_some_and(|before| before < until)) {
-                self.flushed.version.fetch_add(1, SeqCst);
-                // The clock first: nobody may write what is hidden at once.
-                self.clock.lock().pass(Hlc(until.iter().copied().max().unwrap_or(0)));
-                for (known, &until) in self.flushed.until.iter().zip(until) {
-                    known.fetch_max(until, SeqCst);
-                }
-                self.flushed.version.fetch_add(1, SeqCst);
-                if before.first() != self.flushed_until().first() {
-                    self.counters.flushed(self.flushed.of_first());
-                }
-                self.flushed.look_for_what_is_left(&self.counters, &before);
-                self.changes.note_any();
-            }
-            // Also if it is no news: it may not have been stored before.
-            let value = self.flushed_until().into_iter().flat_map(u64::to_be_bytes).collect();
-            let change = Change::Put { space: Space::Meta, key: Bytes::from_static(KEY), value };
-            self.committer().submit([change], reservation)
-        };
-        Ok(stored.await?)
+        let _queuing = self.flushed.queuing.lock();
+        let before = self.flushed_until();
+        let newer: Vec<usize> = (0..before.len().min(until.len())).filter(|&at| before[at] < until[at]).collect();
+        if !newer.is_empty() {
+            self.flushed.raise_version(&newer);
+            // The clock first, so that no new write is hidden.
+            self.clock.lock().pass(Hlc(until.iter().copied().max().unwrap_or(0)));
+            newer.iter().for_each(|&database| self.flushed.until[database].store(until[database], SeqCst));
+            self.flushed.raise_version(&newer);
+            newer.iter().for_each(|&database| self.counters.database_flushed(database, Hlc(until[database])));
+            self.flushed.look_for_what_is_left(&self.counters, &before);
+            self.changes.note_any();
+        }
+        // Even if nothing is new: an earlier commit may have failed.
+        let value = self.flushed_until().into_iter().flat_map(u64::to_be_bytes).collect();
+        let change = Change::Put { space: Space::Meta, key: Bytes::from_static(KEY), value };
+        self.committer().submit([change], reservation)
     }
 
     /// Whether something that was written to a key at this time is gone since its database was flushed.
@@ -202,6 +217,20 @@ impl Replica {
             tokio::task::yield_now().await;
         }
         Ok(shown)
+    }
+
+    /// The number of keys of each database on this node. It reads nothing, so it includes flushed keys where the database was written to
+    /// during the flush, and after a restart. `total`: [`Counters::total`].
+    #[must_use]
+    pub fn keys_by_database(&self, total: &Sum) -> [u64; Database::COUNT as usize] {
+        let mut keys = self.counters.by_database(total);
+        let is_left = |slot: &usize| self.flushed.left[*slot].load(SeqCst) > 0;
+        let hidden = |slot| Some(self.counters.keys(slot).saturating_sub(self.counters.keys_since_flush(slot)?));
+        keys[0] = keys[0].saturating_sub((0..usize::from(SLOTS)).filter(is_left).filter_map(hidden).sum());
+        for (database, keys) in keys.iter_mut().enumerate().skip(1) {
+            *keys = self.counters.database_keys_since_flush(database).map_or(*keys, |since| since.min(*keys));
+        }
+        keys
     }
 
     /// Finds out in which hash slots nothing is left.

@@ -13,6 +13,7 @@ use crate::replica::{Replica, slot_token};
 use crate::ring_state::{Installed, RingState};
 use annulus_engine::DiskSpace;
 use annulus_proto::v1::{CollectReply, CollectRequest};
+use annulus_redis::database::Database;
 use dynamo::preference::MemberIndex;
 use dynamo::token::{Token, slots};
 use parking_lot::Mutex;
@@ -120,7 +121,7 @@ impl Collector {
 
     /// The number of expired keys of database 0 that cannot be removed for now, in the selected slots.
     pub fn expired_keys(&self, is_selected: impl Fn(u16) -> bool) -> u64 {
-        self.removals.expired_keys(self.replica.flushes(), is_selected)
+        self.removals.expired_keys(self.replica.last_flush(Database::default()), is_selected)
     }
 
     /// Counts since the node started.

@@ -12,7 +12,7 @@ use super::scan::{Budget, Scanned, SlotReader, SlotSet, units};
 use crate::ring_state::Installed;
 use crate::storage::EngineError;
 use annulus_proto::v1::DeadObject;
-use annulus_redis::database::is_of_another;
+use annulus_redis::database::{Database, is_of_another};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::token::slot;
@@ -236,7 +236,7 @@ impl<'a> Remover<'a> {
         blocked_sum: Option<u64>,
     ) -> Result<(), RoundError> {
         let Collector { replica, removals, announced, .. } = self.collector;
-        let (now_ms, flushes) = (replica.now_ms(), replica.flushes());
+        let (now_ms, flushes) = (replica.now_ms(), replica.last_flush(Database::default()));
         let deleted_after_ms = self.deletions_to_announce(slot, now_ms);
         let (mut reader, mut pages, mut expired) =
             (SlotReader::new(replica, slot, &mut self.budget), Pages::default(), 0);

@@ -2,12 +2,15 @@
 
 use super::cluster::{Cluster, until};
 use super::exact::started_with;
+use super::virtual_time::{VirtualRing, ask};
 use crate::front::memory::patient;
 use annulus_node::config::Limits;
 use annulus_node::storage::{Engine, ScanRange, Space};
 use redis::aio::MultiplexedConnection;
-use redis::{FromRedisValue, Pipeline, cmd, pipe};
+use redis::{Pipeline, Value, cmd, pipe};
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 const NODES: usize = 3;
@@ -22,11 +25,6 @@ fn limits() -> Limits {
 async fn connect(cluster: &Cluster, node: usize, database: u8) -> MultiplexedConnection {
     let client = redis::Client::open(format!("redis://{}/{database}", cluster.client_address(node))).unwrap();
     patient(&client).await
-}
-
-async fn ask<T: FromRedisValue>(client: &mut MultiplexedConnection, line: &str) -> T {
-    let mut words = line.split(' ');
-    cmd(words.next().unwrap()).arg(words.collect::<Vec<_>>()).query_async(client).await.unwrap()
 }
 
 /// Keys of several kinds, one of them in many pages.
@@ -147,7 +145,7 @@ async fn nothing_is_copied_from_before_a_flush() {
     for round in 0..50 {
         let () = ask(&mut first, "SET a old").await;
         let flush = async {
-            tokio::time::sleep(Duration::from_millis(round % 5)).await;
+            sleep(Duration::from_millis(round % 5)).await;
             ask::<()>(&mut first, "FLUSHDB").await;
         };
         tokio::join!(flush, ask::<bool>(&mut second, "COPY a b"));
@@ -178,4 +176,115 @@ async fn a_node_that_was_not_told_of_a_flush_hears_of_it_before_it_answers() {
         .await;
     assert_eq!(ask::<Option<String>>(&mut second, "GET key:2").await, None);
     cluster.stop().await;
+}
+
+/// A ring with keys in databases 0 and 5.
+async fn filled(nodes: usize) -> VirtualRing {
+    let mut ring = VirtualRing::with(nodes, 16);
+    ring.start().await;
+    let mut client = ring.client(0).await;
+    for database in [5, 0] {
+        let mut writes = pipe();
+        writes.cmd("SELECT").arg(database);
+        (0..100).for_each(|key| _ = writes.set(key, key));
+        writes.exec_async(&mut client).await.unwrap();
+    }
+    sleep(Duration::from_secs(5)).await;
+    ring
+}
+
+/// The request reaches the node before anything from its peers does.
+#[tokio::test(start_paused = true)]
+async fn a_node_that_missed_a_flush_neither_counts_nor_lists_flushed_keys() {
+    let empty_scan = Value::Array(vec![Value::BulkString(b"0".into()), Value::Array(Vec::new())]);
+    for (nodes, line, expected) in [
+        (3, "DBSIZE", Value::Int(0)),
+        (5, "DBSIZE", Value::Int(0)),
+        (3, "KEYS *", Value::Array(Vec::new())),
+        (3, "SCAN 0 COUNT 1000", empty_scan),
+        (3, "RANDOMKEY", Value::Nil),
+    ] {
+        let mut ring = filled(nodes).await;
+        let (mut first, mut last) = (ring.client(0).await, ring.client(2).await);
+        ring.isolated.send_replace(Some(2));
+        let () = ask(&mut first, "FLUSHALL").await;
+        let reconnect = async {
+            sleep(Duration::from_millis(700)).await;
+            ring.isolated.send_replace(None);
+        };
+        let (reply, ()) = tokio::join!(ask::<Value>(&mut last, line), reconnect);
+        assert_eq!(reply, expected, "{line} on {nodes} nodes");
+        ring.stop().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn dbsize_waits_for_a_hung_peer_only_once() {
+    for hung in [1, 2] {
+        let mut ring = filled(3).await;
+        let mut client = ring.client(0).await;
+        ring.isolated.send_replace(Some(hung));
+        assert_eq!(ask::<usize>(&mut client, "DBSIZE").await, 100);
+        for _ in 0..20 {
+            let began = Instant::now();
+            assert_eq!(ask::<usize>(&mut client, "DBSIZE").await, 100);
+            assert!(began.elapsed() < Duration::from_millis(10), "{:?}", began.elapsed());
+            sleep(Duration::from_millis(300)).await;
+        }
+        ring.stop().await;
+    }
+}
+
+/// They cannot be removed while a node is down.
+#[tokio::test(start_paused = true)]
+async fn info_does_not_count_flushed_keys() {
+    let mut ring = filled(3).await;
+    let mut client = ring.client(0).await;
+    ring.isolated.send_replace(Some(2));
+    for (lines, expected) in [
+        (&["PING"][..], &["db0:keys=100", "db5:keys=100"][..]),
+        (&["FLUSHDB"], &["db5:keys=100"]),
+        (&["SET 1 new", "FLUSHALL"], &[]),
+        (&["SET 1 new", "SELECT 5", "SET 1 new", "SET other new"], &["db0:keys=1", "db5:keys=2"]),
+    ] {
+        for line in lines {
+            let () = ask(&mut client, line).await;
+        }
+        let info: String = ask(&mut client, "INFO keyspace").await;
+        let counts: Vec<&str> = info.lines().filter_map(|line| Some(line.split_once(',')?.0)).collect();
+        assert_eq!(counts, expected, "after {lines:?}");
+    }
+    ring.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn flushing_one_database_does_not_delay_scripts_on_another() {
+    // After a pause the leader reads each undeclared key from a quorum, so the script takes longer than a flush.
+    const SCRIPT: &str = "for i = 1, 8 do redis.call('INCR', KEYS[1] .. redis.call('INCR', KEYS[1] .. i)) end";
+    let mut ring = filled(3).await;
+    ring.network.latency_ms.store(5, Relaxed);
+    let (mut client, mut flusher) = (ring.client(0).await, ring.client(1).await);
+    let mut run_scripts = async || {
+        let mut took = Duration::ZERO;
+        for _ in 0..5 {
+            sleep(Duration::from_millis(300)).await;
+            let began = Instant::now();
+            cmd("EVAL").arg(SCRIPT).arg(1).arg("{a}").exec_async(&mut client).await.unwrap();
+            took += began.elapsed();
+        }
+        took
+    };
+    let undisturbed = run_scripts().await;
+    let () = ask(&mut flusher, "SELECT 5").await;
+    let flushing = tokio::spawn(async move {
+        loop {
+            let () = ask(&mut flusher, "FLUSHDB").await;
+        }
+    });
+    let took = run_scripts().await;
+    assert!(!flushing.is_finished());
+    flushing.abort();
+    // Both share the pipes and the disks.
+    assert!(took < undisturbed * 3 / 2, "{took:?} instead of {undisturbed:?}");
+    ring.stop().await;
 }

@@ -112,8 +112,8 @@ impl Coordinator {
         }
         // The clock passes these writes, so that a FLUSHDB that arrives from now on is later than they are.
         newest.into_iter().for_each(|newest| self.parts.replica.observe(newest));
-        // A database was flushed meanwhile: the writes may have been computed from keys that are gone.
-        if self.parts.replica.flushes() != flushes {
+        // The writes may have been computed from keys that a flush has removed meanwhile.
+        if copies.is_flushed_since(flushes) {
             return Err(BallotError::Differs);
         }
         let (actor, mut objects) = (leader.actor(), std::mem::take(&mut *copies.objects.lock()));

@@ -7,6 +7,7 @@ use crate::coordinator::get::decode;
 use crate::fault_injection;
 use crate::replica::{Replica, ReplicaError};
 use annulus_redis::collections::PageKey;
+use annulus_redis::database::Database;
 use annulus_redis::is_transfer_mark;
 use annulus_redis::store::{HELD_BYTES_MAX, Objects};
 use bytes::Bytes;
@@ -14,7 +15,7 @@ use dynamo::hlc::Hlc;
 use dynamo::object::Object;
 use dynamo::transaction::OwnCopy;
 use parking_lot::Mutex;
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -24,11 +25,18 @@ pub(super) struct Copies {
     pub(super) objects: Mutex<HashMap<Bytes, Object>>,
     /// Of the pages that the transaction which runs now has found at this node.
     page_bytes: AtomicUsize,
+    /// The databases of other keys whose flush times were used, such as the source of a transfer.
+    other_databases: Mutex<BTreeSet<Database>>,
 }
 
 impl Copies {
     pub(super) fn new(replica: Arc<Replica>) -> Self {
-        Self { replica, objects: Mutex::default(), page_bytes: AtomicUsize::new(0) }
+        Self {
+            replica,
+            objects: Mutex::default(),
+            page_bytes: AtomicUsize::new(0),
+            other_databases: Mutex::default(),
+        }
     }
 
     /// What is here of a key.
@@ -45,6 +53,13 @@ impl Copies {
             (key, object)
         });
         self.objects.lock().extend(shown);
+    }
+
+    /// Whether a database that the batch depends on was flushed since [`Replica::flushes`] returned this.
+    pub(super) fn is_flushed_since(&self, flushes: u64) -> bool {
+        let (objects, others) = (self.objects.lock(), self.other_databases.lock());
+        let mut databases = objects.keys().map(|key| Database::of(key)).chain(others.iter().copied());
+        databases.any(|database| self.replica.last_flush(database) > flushes)
     }
 
     /// The next transaction may read as many pages as the one before.
@@ -74,6 +89,7 @@ impl Objects for Copies {
     }
 
     fn is_flushed(&self, key: &Bytes, written: Hlc) -> bool {
+        self.other_databases.lock().insert(Database::of(key));
         self.replica.is_flushed(key, written) && !fault_injection::is("taken-outlives-flush")
     }
 }
