@@ -2,6 +2,9 @@
 //!
 //! Half of the file is reserved, in equal shares, for the namespaces that the cluster admits. What a namespace needs beyond its share comes
 //! from the other half, a common pool. Only growth is refused, so a user in force never loses its line to another.
+//!
+//! A restriction, such as `-del`, lengthens the rules, and refusing it would leave the user with permissions that its owner has revoked. So
+//! small changes of users in force may use a reserve beyond the pool.
 
 use super::line::namespace_of;
 use crate::crd::KeyValueCluster;
@@ -10,9 +13,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Size of the reserved half, and of the pool, in bytes. Both together hold more than a thousand users.
 const HALF_BYTES: usize = 128 << 10;
-/// Shares shrink when namespaces are added, while users in force stay. The file does not grow beyond this even then, in bytes: it is in the
+/// Shares shrink when namespaces are added, while users in force stay. Even then the file, without the reserve, does not grow beyond this, in bytes: it is in the
 /// Secret with the nodes' credentials, which is limited to 1 MiB.
 const FILE_BYTES_MAX: usize = 3 * HALF_BYTES;
+/// Size of the reserve, and the growth of a line that may use it, in bytes.
+const RESERVE_BYTES: usize = 64 << 10;
+const SMALL_CHANGE_BYTES: usize = 256;
 
 /// The lines of the file, and what each namespace uses of it.
 pub(super) struct UserFile {
@@ -50,8 +56,10 @@ impl UserFile {
         let excess = |used: usize| used.saturating_sub(self.share_bytes);
         let pool_used: usize = self.used_bytes.values().copied().map(excess).sum();
         let from_pool = excess(used + growth) - excess(used);
-        let fits = (from_pool == 0 || pool_used + from_pool <= HALF_BYTES)
-            && self.used_bytes.values().sum::<usize>() + growth <= FILE_BYTES_MAX;
+        let is_small_change = self.lines.contains_key(login) && growth <= SMALL_CHANGE_BYTES;
+        let reserve = if is_small_change { RESERVE_BYTES } else { 0 };
+        let fits = (from_pool == 0 || pool_used + from_pool <= HALF_BYTES + reserve)
+            && self.used_bytes.values().sum::<usize>() + growth <= FILE_BYTES_MAX + reserve;
         if fits {
             self.set(login, line);
         }

@@ -240,6 +240,23 @@ async fn one_namespace_cannot_displace_the_users_of_another() {
     assert!(line_of(&file, "team-a.user-65 ").contains(&sha256(&stage.password("team-a", "user-65"))));
 }
 
+/// A restriction usually makes the rules longer.
+#[tokio::test]
+async fn a_namespace_that_has_used_its_quota_can_still_restrict_a_user() {
+    let mut stage = Stage::new();
+    stage.add("team-a", "shop", "~shop:* +@all");
+    (0..50).for_each(|number| stage.add("team-a", &format!("long-{number}"), &long_rules()));
+    (0..50).for_each(|number| stage.add("team-a", &format!("short-{number}"), "~shop:* +@all"));
+    assert_eq!(stage.look().await.last().unwrap(), "TooManyUsers");
+    let restricted = format!("~shop:orders:* +@all{}", " -@dangerous -@scripting -@pubsub -del -unlink".repeat(4));
+    stage.users[0]["spec"]["rules"] = json!(restricted);
+    stage.users[0]["metadata"]["generation"] = json!(2);
+    stage.look().await;
+    assert!(stage.nodes_read().contains(&format!("team-a.shop on {restricted} ")));
+    let reasons = stage.look().await;
+    assert_eq!([&reasons[0], &reasons[100]], ["InForce", "TooManyUsers"]);
+}
+
 #[tokio::test]
 async fn a_user_is_revoked_when_its_deletion_starts() {
     let mut stage = Stage::new();
