@@ -7,7 +7,11 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
+use tokio::time::Instant;
+
+/// Interval between attempts to load a file that cannot be read. Every login checks for a new file.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// See the module.
 #[derive(Debug)]
@@ -22,6 +26,8 @@ struct Loaded {
     changed: Option<SystemTime>,
     /// Whether a thread is loading the file. There is at most one.
     is_loading: bool,
+    /// The modification time of the file at the last attempt to load it, and when that was. A success clears it.
+    attempt: Option<(Option<SystemTime>, Instant)>,
     given: Users,
     report: GivenReport,
     /// Users of the ACL file, and those with the given ones.
@@ -48,9 +54,12 @@ impl GivenUsers {
     fn refresh(&self) {
         let changed = modified(&self.path);
         let mut loaded = self.loaded.lock();
-        if changed.is_none() || changed == loaded.changed || loaded.is_loading {
+        let has_just_failed =
+            loaded.attempt.is_some_and(|(file, at)| file == changed && at.elapsed() < RETRY_INTERVAL);
+        if changed.is_none() || changed == loaded.changed || loaded.is_loading || has_just_failed {
             return;
         }
+        loaded.attempt = Some((changed, Instant::now()));
         let (path, shared) = (self.path.clone(), self.loaded.clone());
         let reload = move || match load(&path) {
             Some(new) => {
@@ -135,6 +144,25 @@ fn parse_user<'a>(name: &str, rules: impl Iterator<Item = &'a str>) -> (Option<U
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn an_unreadable_file_is_retried_once_a_second() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let users = GivenUsers::of(file.path().to_owned());
+        let users_after_writing = |text: &[u8]| {
+            std::fs::write(file.path(), text).unwrap();
+            file.as_file().set_modified(SystemTime::UNIX_EPOCH).unwrap();
+            users.refresh();
+            while users.loaded.lock().is_loading {
+                std::thread::yield_now();
+            }
+            users.loaded.lock().given.len()
+        };
+        assert_eq!(users_after_writing(b"not UTF-8: \xff"), 0);
+        assert_eq!(users_after_writing(b"user a.one on"), 0, "it was read again immediately");
+        tokio::time::advance(RETRY_INTERVAL).await;
+        assert_eq!(users_after_writing(b"user a.one on"), 1);
+    }
 
     #[test]
     fn a_rule_that_is_not_known_gives_no_rights() {
