@@ -212,6 +212,20 @@ pub fn within(timeout: Duration, connect: Connector) -> Connector {
 const KEEPALIVE: TcpKeepalive =
     TcpKeepalive::new().with_time(Duration::from_secs(60)).with_interval(Duration::from_secs(20)).with_retries(3);
 
+/// Maximum of unsent bytes in the kernel for one connection. By default it takes 4 MiB from a client that does not read: the node would
+/// fetch all of that, and its container be charged for it. Bytes in flight do not count, so throughput is not limited.
+#[cfg(target_os = "linux")]
+const UNSENT_BYTES_MAX: u32 = 256 << 10;
+
+fn configure(stream: &TcpStream) -> io::Result<()> {
+    let socket = SockRef::from(stream);
+    socket.set_tcp_keepalive(&KEEPALIVE)?;
+    // Some sandboxes lack this option.
+    #[cfg(target_os = "linux")]
+    let _ = socket.set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
+    stream.set_nodelay(true)
+}
+
 /// A listener on TCP, without delay of small writes, as a stream of connections. `[::]` is every address, those of IPv4 too.
 ///
 /// # Errors
@@ -231,8 +245,7 @@ pub async fn tcp_incoming(address: SocketAddr) -> io::Result<(SocketAddr, Incomi
                 // A client by IPv4 is known by that address on a listener for both.
                 let plain = |address: SocketAddr| SocketAddr::new(address.ip().to_canonical(), address.port());
                 let ends = Ends { remote: Some(plain(remote)), local: stream.local_addr().ok().map(plain) };
-                let kept_alive = SockRef::from(&stream).set_tcp_keepalive(&KEEPALIVE);
-                kept_alive.and_then(|()| stream.set_nodelay(true)).map(|()| BoxedIo::between(stream, ends))
+                configure(&stream).map(|()| BoxedIo::between(stream, ends))
             }
             Err(error) => {
                 // Out of file descriptors, most likely: give those in use time to close.

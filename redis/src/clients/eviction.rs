@@ -1,7 +1,9 @@
 //! Client eviction, as with Redis's `maxmemory-clients`: under memory pressure, the connections that pin the most are closed.
 //!
-//! Memory is *pinned* if only the client can release it: unread replies and messages, an incomplete request, an open transaction,
-//! subscriptions, a blocked command. Memory that waits for the store is not pinned, so a slow disk or peer evicts no client.
+//! Memory is *pinned* if only the client can release it: unread replies and messages, an incomplete request, an open transaction, a blocked
+//! command. Memory that waits for the store is not pinned, so a slow disk or peer evicts no client.
+//!
+//! Subscriptions are meant to last, so they are no sign of a stall. They are evicted only if they take too much by themselves.
 
 use crate::config::Limits;
 use futures::task::AtomicWaker;
@@ -9,7 +11,7 @@ use parking_lot::Mutex;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed, Ordering::SeqCst};
 use std::task::Context;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -25,6 +27,8 @@ pub(crate) struct Pinned {
     pub(crate) bytes: usize,
     /// The part that no other connection refers to. A message is stored once for all its subscribers.
     pub(crate) private_bytes: usize,
+    /// The memory of its subscriptions, which is not part of `bytes`.
+    pub(crate) subscription_bytes: usize,
     /// All that the connection has sent and received so far.
     pub(crate) transferred_bytes: u64,
 }
@@ -32,12 +36,13 @@ pub(crate) struct Pinned {
 /// Tracks the connections that pin memory, and selects those to close.
 #[derive(Debug)]
 pub(crate) struct Evictor {
-    /// [`Self::reclaim`] leaves this much pinned, in bytes.
+    /// [`Self::reclaim`] leaves this much pinned, and as much in subscriptions, in bytes.
     tolerated_bytes: usize,
     /// Above this, connections are evicted without a grace period, in bytes. One largest reply more than the bound is legitimate.
     private_bytes_max: usize,
     grace_period: Duration,
     last_id: AtomicU64,
+    connections: AtomicUsize,
     registry: Mutex<Registry>,
 }
 
@@ -82,6 +87,7 @@ impl Evictor {
             private_bytes_max: limits.client_bytes_max.saturating_add(limits.connection_reply_bytes_max),
             grace_period: limits.client_eviction_delay,
             last_id: AtomicU64::new(0),
+            connections: AtomicUsize::new(0),
             registry: Mutex::default(),
         })
     }
@@ -89,11 +95,22 @@ impl Evictor {
     /// Registers a connection that pins nothing yet.
     pub(crate) fn register(self: &Arc<Self>) -> Candidate {
         let id = self.last_id.fetch_add(1, Relaxed);
+        self.connections.fetch_add(1, Relaxed);
         Candidate { evictor: self.clone(), id, signal: Arc::default(), is_listed: AtomicBool::new(false) }
     }
 
+    /// The number of registered connections.
+    pub(crate) fn connections(&self) -> usize {
+        self.connections.load(Relaxed)
+    }
+
+    /// Whether so much is pinned that memory will be released soon, by the clients or by their eviction.
+    pub(crate) fn expects_release(&self) -> bool {
+        self.registry.lock().private_bytes > self.tolerated_bytes
+    }
+
     /// Called when a client lacks memory. Of the connections that have pinned memory for the whole grace period, evicts the largest until
-    /// the rest pin at most a quarter of the bound. Returns the bytes that are about to be released.
+    /// the rest pin at most a quarter of the bound. Subscriptions get another quarter. Returns the bytes that are about to be released.
     pub(crate) fn reclaim(&self) -> usize {
         let (mut registry, now) = (self.registry.lock(), Instant::now());
         if registry.searched_at.is_some_and(|at| now < at + SEARCH_INTERVAL) {
@@ -102,6 +119,7 @@ impl Evictor {
         registry.searched_at = Some(now);
         let overdue = |entry: &Entry| if now - entry.since >= self.grace_period { entry.pinned.bytes } else { 0 };
         registry.evict_down_to(self.tolerated_bytes, overdue)
+            + registry.evict_down_to(self.tolerated_bytes, |entry| entry.pinned.subscription_bytes)
     }
 }
 
@@ -136,7 +154,7 @@ impl Candidate {
     /// Reports what the connection pins now. The grace period restarts whenever that is next to nothing, and whenever the client has
     /// transferred a quarter of it: a client that is busy is not stalled.
     pub(crate) fn pin(&self, pinned: Pinned) {
-        let is_listed = pinned.bytes > EXEMPT_BYTES_MAX;
+        let is_listed = pinned.bytes.max(pinned.subscription_bytes) > EXEMPT_BYTES_MAX;
         if !is_listed && !self.is_listed.load(Relaxed) {
             return;
         }
@@ -147,6 +165,8 @@ impl Candidate {
         if !is_listed || self.signal.is_evicted.load(SeqCst) {
             return;
         }
+        // A subscriber is listed even while it pins next to nothing.
+        let before = before.filter(|entry| entry.pinned.bytes.min(pinned.bytes) > EXEMPT_BYTES_MAX);
         let progress_min = pinned.bytes as u64 / 4;
         let (since, transferred_before) = match before {
             Some(entry) if pinned.transferred_bytes < entry.transferred_before + progress_min => {
@@ -171,6 +191,7 @@ impl Candidate {
 impl Drop for Candidate {
     fn drop(&mut self) {
         self.pin(Pinned::default());
+        self.evictor.connections.fetch_sub(1, Relaxed);
     }
 }
 
@@ -187,7 +208,7 @@ mod tests {
     }
 
     fn private(mebibytes: usize) -> Pinned {
-        Pinned { bytes: mebibytes * MIB, private_bytes: mebibytes * MIB, transferred_bytes: 0 }
+        Pinned { bytes: mebibytes * MIB, private_bytes: mebibytes * MIB, ..Pinned::default() }
     }
 
     fn pinning(evictor: &Arc<Evictor>, pinned: Pinned) -> Candidate {
@@ -231,7 +252,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn far_above_the_bound_there_is_no_grace_period_except_for_shared_messages() {
         let evictor = evictor();
-        let subscriber = pinning(&evictor, Pinned { bytes: 500 * MIB, private_bytes: 0, transferred_bytes: 0 });
+        let subscriber = pinning(&evictor, Pinned { bytes: 500 * MIB, ..Pinned::default() });
         let [large, small] = [100, 32].map(|size| pinning(&evictor, private(size)));
         assert!(!is_evicted(&large));
         small.pin(private(33));

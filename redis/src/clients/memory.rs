@@ -20,6 +20,8 @@ const LEAST_BYTES: usize = 16 << 10;
 const UNKNOWN_BYTES: usize = 1 << 20;
 /// While a command is under way its reply may be here as often as this: its own replica's and another's.
 pub const REPLY_COPIES: usize = 2;
+/// The bound is divided into equal shares for at least this many connections.
+const SHARES_MIN: usize = 128;
 /// The largest window of a connection is at least this, however small the bound.
 const WINDOW_MAX_FLOOR: usize = 32;
 
@@ -60,11 +62,21 @@ impl Memory {
         held_bytes <= self.room_bytes()
     }
 
-    /// Whether a connection with no other reply pending may reserve `bytes` for one. It may take half of the free memory, so that
-    /// large replies leave room for smaller ones, and any size while others hold at most half of the bound. `own_bytes`: its part of the total.
+    /// Whether a connection with no other reply pending may reserve `bytes` for one. It may always take its equal share. Beyond that it may
+    /// take half of the free memory, so that large replies leave room for smaller ones, and any size while others hold at most half of the
+    /// bound. `own_bytes`: its part of the total.
     pub fn has_room_for_one(&self, own_bytes: usize, bytes: usize) -> bool {
         let others = self.held_bytes.load(Relaxed).saturating_sub(own_bytes);
-        bytes <= LEAST_BYTES || bytes <= self.bytes_max.saturating_sub(others) / 2 || others <= self.bytes_max / 2
+        bytes <= LEAST_BYTES
+            || bytes <= self.bytes_max.saturating_sub(others) / 2
+            || others <= self.bytes_max / 2
+            || bytes <= self.equal_share_bytes()
+    }
+
+    /// What each connection may reserve for one reply even if others have filled the memory. A reservation is [`REPLY_COPIES`] times the
+    /// reply, so all such replies together take at most a quarter of the bound.
+    fn equal_share_bytes(&self) -> usize {
+        self.bytes_max / 2 / self.evictor.connections().max(SHARES_MIN)
     }
 
     /// Whether a caller that holds nothing may reserve `bytes`, if necessary after stalled clients are evicted.
@@ -154,7 +166,7 @@ impl Account {
     pub fn change_unread(&self, before: usize, after: usize) {
         let mut bytes = self.unread_bytes.lock();
         *bytes = *bytes + after - before;
-        self.candidate.pin(Pinned { bytes: *bytes, private_bytes: *bytes, transferred_bytes: 0 });
+        self.candidate.pin(Pinned { bytes: *bytes, private_bytes: *bytes, ..Pinned::default() });
     }
 
     /// Whether the connection has to close because others need its memory. If not, its task is woken when it has to.
@@ -200,6 +212,12 @@ impl Held {
     /// Holds what is for one request alone, in no connection's account; `None`: others hold too much.
     pub fn alone(memory: &Arc<Memory>, bytes: usize) -> Option<Self> {
         memory.admits_one(bytes).then(|| Self::new(&Arc::new(Account::new(memory.clone())), bytes))
+    }
+
+    /// Like [`alone`](Self::alone), but may take all free memory: for bytes that are released without waiting for a client.
+    pub(crate) fn briefly(memory: &Arc<Memory>, bytes: usize) -> Option<Self> {
+        let fits = memory.held_bytes() + bytes <= memory.bytes_max || memory.admits_one(bytes);
+        fits.then(|| Self::new(&Arc::new(Account::new(memory.clone())), bytes))
     }
 
     /// Of whom.

@@ -25,9 +25,10 @@ const WINDOW_MIN: usize = 1;
 /// Maximum size of unread replies before a login, in bytes.
 const UNAUTHENTICATED_REPLY_BYTES_MAX: usize = 4 << 10;
 /// Interval at which a waiting command checks for free memory.
-const RETRY_INTERVAL: Duration = Duration::from_millis(5);
-/// It waits for the request timeout divided by this. Waiting commands all run in the end, which is wasted work while other nodes are down.
-const WAIT_DIVISOR: u32 = 5;
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(5);
+/// It waits for the request timeout divided by this, unless stalled clients hold the memory. Waiting commands all run in the end, which is
+/// wasted work while other nodes are down.
+pub(super) const WAIT_DIVISOR: u32 = 5;
 
 const CLIENTS_FULL: RequestError =
     RequestError::Overloaded("other clients have yet to take their replies, and there is no memory for more");
@@ -42,9 +43,16 @@ pub(super) struct Budget {
     typical_bytes: Option<usize>,
     /// How many commands that return data may be in flight. It grows by one with each reply, as in TCP's slow start.
     window: usize,
-    /// Since when the next command has waited for memory, and the timer of the next check.
-    pub(super) waiting: Option<(Instant, Pin<Box<Sleep>>)>,
+    pub(super) waiting: Option<Waiting>,
     pub(super) candidate: Candidate,
+}
+
+/// The next command's wait for memory.
+pub(super) struct Waiting {
+    since: Instant,
+    timeout: Duration,
+    /// The timer of the next check.
+    retry: Pin<Box<Sleep>>,
 }
 
 impl Budget {
@@ -116,14 +124,20 @@ impl<IO: ClientIo> Connection<'_, IO> {
     /// Ready when there is memory for the command that waits for it, or when that command has timed out and is refused. The rest of its
     /// pipeline shares its deadline.
     pub(super) fn poll_room(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        let wait_max = self.server.store.limits().request_timeout / WAIT_DIVISOR;
+        let request_timeout = self.server.store.limits().request_timeout;
         while let Some(command) = &self.held_back
             && !self.has_room_for_reply(command)
         {
             self.server.memory.evictor.reclaim();
-            let start = || (Instant::now(), Box::pin(sleep(RETRY_INTERVAL)));
-            let (since, retry) = self.budget.waiting.get_or_insert_with(start);
-            if since.elapsed() >= wait_max {
+            let Waiting { since, timeout, retry } = self.budget.waiting.get_or_insert_with(|| Waiting {
+                since: Instant::now(),
+                timeout: request_timeout / WAIT_DIVISOR,
+                retry: Box::pin(sleep(RETRY_INTERVAL)),
+            });
+            if self.server.memory.evictor.expects_release() {
+                *timeout = request_timeout;
+            }
+            if since.elapsed() >= *timeout {
                 self.held_back = None;
                 self.refuse(CommandError::from(CLIENTS_FULL).into());
                 break;
@@ -149,7 +163,10 @@ impl<IO: ClientIo> Connection<'_, IO> {
     /// The parser has completed a request. A client that sends one large request after another is not stalled, so its grace period restarts.
     pub(super) fn finish_request(&mut self) {
         let was_large = std::mem::take(&mut self.budget.admitted_bytes) > EXEMPT_BYTES_MAX;
-        if was_large && self.session_bytes() <= EXEMPT_BYTES_MAX && self.replies.output.bytes() == 0 {
+        if was_large
+            && self.session.transaction.held_bytes() <= EXEMPT_BYTES_MAX
+            && self.replies.output.bytes() == 0
+        {
             self.budget.candidate.pin(Pinned::default());
         }
     }
@@ -187,19 +204,22 @@ impl<IO: ClientIo> Connection<'_, IO> {
     fn report_pinned(&self, own_bytes: usize, message_bytes: usize) {
         let (memory, candidate) = (&self.server.memory, &self.budget.candidate);
         let transferred_bytes = self.input.received + self.replies.sent;
+        let subscription_bytes = self.session.subscriptions.bytes();
+        let pin = |bytes, private_bytes| {
+            candidate.pin(Pinned { bytes, private_bytes, subscription_bytes, transferred_bytes });
+        };
         let is_blocked = self.order.is_exclusive && self.client.is_blocked();
         if self.replies.output.bytes() > 0 || is_blocked {
-            let reply_bytes = self.replies.bytes();
+            let (own_bytes, reply_bytes) = (own_bytes - subscription_bytes, self.replies.bytes());
             let private_replies = if self.session.subscriptions.is_empty() { reply_bytes } else { 0 };
-            let bytes = own_bytes + reply_bytes + message_bytes;
-            return candidate.pin(Pinned { bytes, private_bytes: own_bytes + private_replies, transferred_bytes });
+            return pin(own_bytes + reply_bytes + message_bytes, own_bytes + private_replies);
         }
-        let mut bytes = self.session_bytes();
+        let mut bytes = self.session.transaction.held_bytes();
         let incomplete_bytes = self.input.parser.held_bytes();
         if incomplete_bytes > 0 && !self.is_held_up() {
             bytes += incomplete_bytes;
         }
-        candidate.pin(Pinned { bytes, private_bytes: bytes, transferred_bytes });
+        pin(bytes, bytes);
         // This client reads its replies, and what others pin has shrunk its share.
         if memory.is_nearly_full() && self.is_held_up() {
             memory.evictor.reclaim();

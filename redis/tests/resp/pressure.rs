@@ -194,6 +194,139 @@ async fn subscriptions_are_counted_and_limited() {
     assert!(served.held_bytes() > MIB * 9 / 10, "{} bytes", served.held_bytes());
 }
 
+/// A connection whose subscriptions take 1.5 MB.
+async fn large_subscriber(served: &Served) -> TcpStream {
+    let (mut subscriber, name) = (TcpStream::connect(served.address).await.unwrap(), "x".repeat(10_000));
+    for number in 0..150 {
+        subscriber.write_all(format!("SUBSCRIBE {name}{number}\r\n").as_bytes()).await.unwrap();
+        assert_eq!(lines(&mut subscriber, 6).await.len(), 6);
+    }
+    subscriber
+}
+
+#[tokio::test]
+async fn an_idle_subscriber_outlasts_smaller_clients_that_never_read() {
+    let (served, mut other) = server_with(8 * MIB).await;
+    let (mut subscriber, mut stalled) = (large_subscriber(&served).await, Vec::new());
+    for _ in 0..12 {
+        let mut client = slow_client(&served).await;
+        client.write_all(&b"GET large\r\n".repeat(100)).await.unwrap();
+        stalled.push(client);
+    }
+    until(|| served.front.audit.stalled.load(SeqCst) > 0).await;
+    is_served(&mut other).await;
+    exchange(&mut subscriber, b"PING\r\n", "*2\r\n$4\r\npong\r\n$0\r\n\r\n").await;
+}
+
+#[tokio::test]
+async fn subscriptions_beyond_a_quarter_of_the_memory_give_way() {
+    let (served, mut other) = server_with(8 * MIB).await;
+    let mut subscribers = Vec::new();
+    for _ in 0..4 {
+        subscribers.push(large_subscriber(&served).await);
+    }
+    is_served(&mut other).await;
+    until(|| served.front.audit.stalled.load(SeqCst) == 3).await;
+}
+
+/// A server whose memory is filled by replies that are not read, and a client that has read `page` (100 KB) before.
+async fn full_server(client_eviction_delay: Duration) -> (Served, TcpStream, Vec<TcpStream>) {
+    let limits = Limits { client_bytes_max: 64 * MIB, client_eviction_delay, ..Limits::default() };
+    let (served, mut client) = connect(limits).await;
+    let writes = with_value("SET", "large", MIB) + &with_value("SET", "page", 100_000);
+    exchange(&mut client, writes.as_bytes(), "+OK\r\n+OK\r\n").await;
+    exchange(&mut client, b"GET page\r\n", &bulk(100_000)).await;
+    let mut slow = Vec::new();
+    for _ in 0..3 {
+        let mut client = slow_client(&served).await;
+        exchange(&mut client, b"GET none\r\n", "$-1\r\n").await;
+        slow.push(client);
+    }
+    for client in &mut slow {
+        client.write_all(format!("MGET{}\r\n", " large".repeat(28)).as_bytes()).await.unwrap();
+    }
+    until(|| served.held_bytes() > 64 * MIB).await;
+    (served, client, slow)
+}
+
+#[tokio::test]
+async fn replies_within_an_equal_share_do_not_wait_for_an_eviction() {
+    let (_served, mut client, _slow) = full_server(Duration::from_secs(3600)).await;
+    exchange(&mut client, b"GET page\r\nGET page\r\n", &bulk(100_000).repeat(2)).await;
+}
+
+/// On a busy node, it may take more than a second until a client is found to be stalled.
+#[tokio::test]
+async fn a_large_read_waits_for_an_eviction_that_is_coming() {
+    let (served, _client, _slow) = full_server(Duration::from_millis(1500)).await;
+    let mut new = TcpStream::connect(served.address).await.unwrap();
+    exchange(&mut new, b"GET large\r\n", &bulk(MIB)).await;
+}
+
+/// Together they ask for twelve times the bound of a node with 256 MiB.
+#[tokio::test]
+async fn fast_readers_of_the_largest_values_take_turns() {
+    // Only the limit that has no grace period is tested, so a busy machine cannot make a reader look stalled.
+    let long = Duration::from_secs(300);
+    let limits = Limits {
+        client_bytes_max: 29 * MIB,
+        client_eviction_delay: long,
+        request_timeout: long,
+        ..Limits::default()
+    };
+    let (served, mut first) = connect(limits).await;
+    exchange(&mut first, with_value("SET", "largest", 8 * MIB).as_bytes(), "+OK\r\n").await;
+    exchange(&mut first, b"GET largest\r\n", &bulk(8 * MIB)).await;
+    served.store.delay_ms.store(1, SeqCst);
+    let reply_bytes = 4 * bulk(8 * MIB).len() as u64;
+    let read = async |_| {
+        let mut client = TcpStream::connect(served.address).await.unwrap();
+        client.write_all(&b"GET largest\r\n".repeat(4)).await.unwrap();
+        tokio::io::copy(&mut client.take(reply_bytes), &mut tokio::io::sink()).await.unwrap()
+    };
+    assert_eq!(futures::future::join_all((0..11).map(read)).await, [reply_bytes; 11]);
+}
+
+/// If they waited for memory, all of them could hold a part and wait for each other.
+#[tokio::test]
+async fn concurrent_transactions_beyond_the_bound_are_aborted_and_the_others_commit() {
+    let limits = Limits {
+        client_bytes_max: 8 * MIB,
+        client_eviction_delay: Duration::from_secs(300),
+        request_timeout: Duration::from_secs(300),
+        ..Limits::default()
+    };
+    let (served, mut observer) = connect(limits).await;
+    exchange(&mut observer, b"STRLEN 0\r\n", ":0\r\n").await;
+    let mut clients = Vec::new();
+    for _ in 0..8 {
+        let mut client = TcpStream::connect(served.address).await.unwrap();
+        exchange(&mut client, b"MULTI\r\n", "+OK\r\n").await;
+        clients.push(client);
+    }
+    for _ in 0..100 {
+        for (key, client) in clients.iter_mut().enumerate() {
+            client.write_all(with_value("APPEND", &key.to_string(), 15_000).as_bytes()).await.unwrap();
+            let reply = lines(client, 1).await.remove(0);
+            assert!(reply == "+QUEUED" || reply.starts_with("-OVERLOADED"), "{reply}");
+        }
+    }
+    served.store.delay_ms.store(10, SeqCst);
+    for client in &mut clients {
+        client.write_all(b"EXEC\r\n").await.unwrap();
+    }
+    let mut committed = 0;
+    for (key, client) in clients.iter_mut().enumerate() {
+        let reply = lines(client, 1).await.remove(0);
+        let is_aborted = reply.starts_with("-EXECABORT");
+        assert!(is_aborted || reply == "*100", "{reply}");
+        let length = if is_aborted { ":0\r\n" } else { ":1500000\r\n" };
+        exchange(&mut observer, format!("STRLEN {key}\r\n").as_bytes(), length).await;
+        committed += usize::from(!is_aborted);
+    }
+    assert_eq!(committed, 4, "as many as fit into three quarters of the bound");
+}
+
 #[tokio::test]
 async fn tracking_prefixes_are_limited() {
     let (_served, mut client) = connect(Limits::default()).await;

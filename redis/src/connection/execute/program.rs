@@ -6,6 +6,7 @@ use crate::clients::memory::Held;
 use crate::commands::store::{ATTEMPTS_MAX, Store, read_strictly};
 use crate::commands::{dispatch, scan};
 use crate::config::CrossSlotTransactions;
+use crate::connection::memory::{RETRY_INTERVAL, WAIT_DIVISOR};
 use crate::database::Database;
 use crate::protocol::error::CommandError;
 use crate::protocol::reply::Reply;
@@ -25,6 +26,7 @@ use prost::Message;
 use std::collections::HashMap;
 use std::slice::from_mut;
 use std::sync::Arc;
+use tokio::time::{Instant, sleep};
 
 /// Larger programs are counted, in bytes.
 const UNCOUNTED_BYTES_MAX: usize = 16 << 10;
@@ -140,6 +142,20 @@ fn user_of(script: &Command) -> String {
     }
 }
 
+/// Reserves memory for an encoded program. It waits like a read does, since other programs release theirs soon.
+async fn hold_program(server: &Server, bytes: usize) -> Result<Held, RequestError> {
+    let deadline = Instant::now() + server.store.limits().request_timeout / WAIT_DIVISOR;
+    loop {
+        if let Some(held) = Held::briefly(&server.memory, bytes) {
+            return Ok(held);
+        }
+        if Instant::now() >= deadline {
+            return Err(RequestError::Overloaded("there is no memory to run the transaction or script"));
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+}
+
 /// Runs a program over these keys, and over others that it asks for, by name or by pattern.
 async fn run_program(
     server: &Server,
@@ -152,11 +168,8 @@ async fn run_program(
     program.tells_events = server.broker.events.is_any();
     for _ in 0..ATTEMPTS_MAX {
         let bytes = program.encoded_len();
-        // The text of scripts and functions that it names. What the client has sent is counted in any case.
-        let held = (bytes > UNCOUNTED_BYTES_MAX).then(|| Held::alone(&server.memory, bytes));
-        if matches!(held, Some(None)) {
-            return Err(RequestError::Overloaded("too many scripts and functions run").into());
-        }
+        // The encoded program is a copy of the commands, and of the scripts and functions that they name.
+        let _held = if bytes > UNCOUNTED_BYTES_MAX { Some(hold_program(server, bytes).await?) } else { None };
         let encoded = Bytes::from(program.encode_to_vec());
         let answer = if keys.is_empty() {
             // It may do without; only the script itself knows which it needs.
