@@ -9,9 +9,13 @@
 //! concurrent write win, but it cannot undo a write that has seen the other one.
 
 use std::fmt;
+use std::time::Duration;
 
 /// Bits of the counter within a timestamp.
 const COUNTER_BITS: u32 = 16;
+/// Low bits of the counter that a plain write does not take from the time. The lower half of their values names the node, and the upper
+/// half is left for transactions.
+const MEMBER_BITS: u32 = 6;
 /// Largest number of milliseconds a timestamp can carry: the year 10889.
 const MILLIS_MAX: u64 = (1 << (64 - COUNTER_BITS)) - 1;
 
@@ -52,8 +56,17 @@ impl Hlc {
         Self(self.0.saturating_add(Self::from_wall(ms).0))
     }
 
-    fn minus_ms(self, ms: u64) -> Self {
+    /// The timestamp so many milliseconds earlier, or the first there is.
+    #[must_use]
+    pub fn minus_ms(self, ms: u64) -> Self {
         Self(self.0.saturating_sub(Self::from_wall(ms).0))
+    }
+
+    /// The next timestamp that a member of the ring gives to a plain write. Members whose numbers differ modulo 32 never give the same.
+    #[must_use]
+    pub fn next_of_member(self, member: u64) -> Self {
+        let step = 1 << MEMBER_BITS;
+        Self((self.0 | (step - 1)).saturating_add(1 + member % (step / 2)))
     }
 }
 
@@ -63,12 +76,11 @@ impl fmt::Display for Hlc {
     }
 }
 
-/// Which timestamps a write may get.
+/// Which timestamps an attempt of a write may get, below [`LEVEL_SINGLE_TIMESTAMP`](crate::ring::LEVEL_SINGLE_TIMESTAMP).
 ///
-/// A node that was sent a write and has not answered may carry it out at any time, such as when it goes on after a pause. By then later
-/// writes may have been answered, which must not be undone. So a request that may be repeated names the latest timestamp that its
-/// write may get, and the next request a later span. No node has to wait, and no clock has to be right: a node that would give a
-/// timestamp outside of the span writes nothing and tells it, and the next span lies there.
+/// A node that has not answered a write may execute it at any time, such as when it resumes after a pause, and must not undo writes that
+/// were acknowledged meanwhile. So each attempt names the latest timestamp that it may get, and the next attempt has a later span. A node
+/// that would give a timestamp outside of the span writes nothing and replies with that timestamp.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Span {
     /// They are later than this one,
@@ -129,6 +141,16 @@ impl Clock {
         self.now(wall_ms).max(at_least.next())
     }
 
+    /// Like [`next_after`](Clock::next_after), for a plain write at a member of the ring. The wall time counts to the microsecond, since
+    /// one write may begin after another was acknowledged within the same millisecond.
+    pub fn for_write(&mut self, wall: Duration, at_least: Hlc, member: u64) -> Hlc {
+        let wall_ms = u64::try_from(wall.as_millis()).unwrap_or(u64::MAX);
+        let exact = Hlc(Hlc::from_wall(wall_ms).0 | u64::from(wall.subsec_micros() % 1000) << MEMBER_BITS);
+        self.observe(at_least, wall_ms);
+        self.last = self.last.max(exact).next_of_member(member);
+        self.last.max(at_least.next_of_member(member))
+    }
+
     /// A timestamp within a span for a value that replaces one with timestamp `at_least`, if there is any.
     ///
     /// # Errors
@@ -182,6 +204,17 @@ mod tests {
         assert_eq!((stamp.millis(), stamp.counter()), (NOON_MS, 2));
         assert_eq!(stamp.to_string(), "1750000000000.2");
         assert_eq!(Hlc::from_wall(u64::MAX).millis(), MILLIS_MAX);
+    }
+
+    #[test]
+    fn writes_are_ordered_by_the_microsecond_and_members_never_tie() {
+        let write = |micros, member| {
+            let wall = Duration::from_millis(NOON_MS) + Duration::from_micros(micros);
+            Clock::default().for_write(wall, Hlc::default(), member)
+        };
+        assert!(write(1, 31) < write(2, 0) && write(999, 31) < write(1000, 0));
+        assert!(write(1, 3) != write(1, 4));
+        assert!(write(2, 0).0 - write(1, 31).0 > 32, "transactions fit in between");
     }
 
     #[test]

@@ -9,6 +9,7 @@
 
 pub mod claim;
 pub mod collect;
+pub mod dating;
 pub mod detector;
 pub mod hlc;
 pub mod limiter;

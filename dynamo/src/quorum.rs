@@ -168,6 +168,27 @@ impl WriteQuorum {
         all
     }
 
+    /// Members, ascending, that have no copy of their own.
+    #[must_use]
+    pub fn without_copy(&self) -> Vec<MemberIndex> {
+        let mut members = self.members();
+        members.retain(|member| !self.stored.contains(member));
+        members
+    }
+
+    /// Whether every list that depends on hints has too few members left without those that are known to be `down`. Otherwise a read could
+    /// reach a quorum of members that lack the write. A list that needs only one copy promises nothing to reads.
+    #[must_use]
+    pub fn may_rely_on_hints(&self, down: &[MemberIndex]) -> bool {
+        self.hinted.is_empty()
+            || self.lists.iter().all(|list| {
+                let has_copy = |member: &&MemberIndex| self.stored.contains(member);
+                let copies = list.members.iter().filter(has_copy).filter(|member| !self.awaits_reader(**member));
+                let left = list.members.iter().filter(|member| has_copy(member) || !down.contains(member));
+                list.need == 1 || copies.count() >= list.need || left.count() < list.need
+            })
+    }
+
     /// Whether the member has the write or a fallback stands in for it, in every list that names it. `false` for a
     /// member that no list names.
     #[must_use]

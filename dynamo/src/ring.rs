@@ -31,6 +31,9 @@ pub const LEVEL_NOTES: u32 = 4;
 /// The level from which nodes split their stores into shards. Until the next release, other new formats may use it too.
 pub const LEVEL_SHARDS: u32 = 5;
 
+/// The level from which a plain write has [one timestamp](crate::dating), however often it is sent. Earlier releases would give it another.
+pub const LEVEL_SINGLE_TIMESTAMP: u32 = LEVEL_SHARDS;
+
 /// The highest level that this version can read.
 pub const LEVEL_NEWEST: u32 = LEVEL_SHARDS;
 

@@ -9,7 +9,7 @@ use crate::peers::{FRAME_BYTES_MAX, PeerService, Peers, split_protocols};
 use crate::replica::{self, Overlay, Overlays, READ_LEASE_TERM, Replica, WallClock};
 use crate::ring_state::RingState;
 use crate::server;
-use crate::storage::{ActorIds, Committer, DiskMetrics, Engine, EngineError, Space, now_ms};
+use crate::storage::{ActorIds, Committer, DiskMetrics, Engine, EngineError, Space};
 use crate::sync::{AntiEntropy, Delivery, Filling, Puller, Unlisted};
 use crate::tls::Tls;
 use crate::tombstones::{Collector, sweep_collections};
@@ -25,7 +25,7 @@ use futures::{FutureExt, TryStreamExt};
 use prometheus_client::registry::Registry;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -100,7 +100,14 @@ impl Resources {
         });
         let committer = committer.map_err(|error| NodeError::Server("committer", error.to_string()))?;
         let actor_ids = ActorIds::open(engine.clone(), rand::random())?;
-        Ok(Self { engine, committer, overlays, actor_ids, wall: Arc::new(now_ms), tls })
+        Ok(Self {
+            engine,
+            committer,
+            overlays,
+            actor_ids,
+            wall: Arc::new(|| UNIX_EPOCH.elapsed().unwrap_or_default()),
+            tls,
+        })
     }
 }
 

@@ -96,7 +96,7 @@ fn replica(engine: &Arc<MemoryEngine>) -> (Replica, Committer) {
         overlays,
         ring: Arc::new(ring),
         actor_ids: ActorIds::open(engine.clone(), 1).unwrap(),
-        wall: Arc::new(|| 1),
+        wall: Arc::new(|| Duration::from_millis(1)),
     };
     (Replica::open(parts, &limits).unwrap(), committer)
 }

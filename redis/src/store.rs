@@ -11,6 +11,7 @@ use dynamo::hlc::Hlc;
 use dynamo::object::{By, Change, Context, Object, Outcome, Payload, Refusal};
 use dynamo::ring::{LEVEL_FIRST, RingView};
 use futures::future::BoxFuture;
+use futures::stream::{self, StreamExt};
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -35,6 +36,17 @@ pub trait KeyValue: Send + Sync + 'static {
 
     /// Writes a value or, with [`Payload::Tombstone`], deletes.
     async fn put(&self, key: Bytes, write: Write, options: Consistency) -> Result<Written, RequestError>;
+
+    /// Writes different keys, each with its own outcome, in the same order. If commands race, the keys of one hash slot all end with the
+    /// values of the same command.
+    async fn put_all(
+        &self,
+        writes: Vec<(Bytes, Write)>,
+        options: Consistency,
+    ) -> Vec<Result<Written, RequestError>> {
+        let puts: Vec<_> = writes.into_iter().map(|(key, write)| self.put(key, write, options)).collect();
+        stream::iter(puts).buffered(OPERATIONS_MAX).collect().await
+    }
 
     /// Has all nodes hide what a database held, or what all of them did. `false`: keys may be left, which have to be deleted one by one.
     async fn flush(&self, _database: Option<Database>) -> Result<bool, RequestError> {
@@ -195,6 +207,9 @@ pub struct Write {
     pub causality: Causality,
 }
 
+/// Most operations of one command on the store at once.
+pub const OPERATIONS_MAX: usize = 256;
+
 /// What a write replaces.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Causality {
@@ -335,6 +350,11 @@ pub trait Objects: Send + Sync {
     fn is_flushed(&self, _key: &Bytes, _written: Hlc) -> bool {
         false
     }
+
+    /// How far what a transaction writes to a key is [backdated](Object::backdated) at most. `None`: not at all.
+    fn earliest_timestamp(&self, _key: &Bytes) -> Option<Hlc> {
+        None
+    }
 }
 
 impl Objects for HashMap<Bytes, Object> {
@@ -356,6 +376,17 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
+    /// What a transaction has written, [backdated](Object::backdated) where the store asks for that.
+    pub(crate) fn backdated(&self, mut writes: Vec<(Bytes, Object)>) -> Vec<(Bytes, Object)> {
+        for (key, object) in &mut writes {
+            if let Some(earliest) = self.objects.earliest_timestamp(key) {
+                let before = self.objects.get(key).unwrap_or_default();
+                *object = std::mem::take(object).backdated(self.by.actor, &before, earliest);
+            }
+        }
+        writes
+    }
+
     /// What keys hold.
     ///
     /// # Errors

@@ -221,6 +221,39 @@ impl Object {
         winner.map(|(_, value)| value)
     }
 
+    /// Whether a plain write made the value that clients see. Unlike the result of a transaction, it may be stored at only one replica.
+    #[must_use]
+    pub fn shows_plain_write(&self) -> bool {
+        let winner = self.siblings().max_by_key(|(dot, value)| (value.timestamp, *dot));
+        winner.is_some_and(|(dot, _)| !dot.actor.is_of_transactions())
+    }
+
+    /// The timestamp of the last write that replaced the whole key; zero if there was none.
+    #[must_use]
+    pub fn replaced_at(&self) -> Hlc {
+        self.wiped
+    }
+
+    /// The result of an actor's transaction, dated directly after the object that it read, but not before `earliest`. See
+    /// [`dating`](crate::dating). It stays as it is unless the transaction has replaced the whole key.
+    #[must_use]
+    pub fn backdated(mut self, actor: Actor, before: &Self, earliest: Hlc) -> Self {
+        let timestamp = earliest.max(before.max_timestamp().unwrap_or_default().next());
+        let deadline = self.deadline.map(|deadline| deadline.timestamp);
+        let parts = self.tallies.newest().max(self.cells.newest_of_all()).max(deadline);
+        // EXPIRE keeps the additions to a counter of an earlier data level, and a later wipe would drop them.
+        let is_replaced = self.sibling_count() == 1
+            && self.seen_of(actor) > before.seen_of(actor)
+            && parts < Some(timestamp)
+            && self.tallies.net(self.wiped).is_none();
+        let own = self.entries.iter_mut().find(|entry| entry.actor == actor && is_replaced);
+        if let Some(value) = own.and_then(|entry| entry.values.first_mut()) {
+            value.timestamp = timestamp;
+            self.wiped = timestamp;
+        }
+        self
+    }
+
     /// The latest timestamp of all that was written; `None`: nothing was.
     #[must_use]
     pub fn max_timestamp(&self) -> Option<Hlc> {

@@ -116,6 +116,8 @@ pub struct Proposer {
     number: u64,
     /// The batch decided last, its keys, and the holders that have accepted it.
     last: Option<(BatchId, Vec<Bytes>, Vec<MemberIndex>)>,
+    /// Positions of the keys of the last read whose copies differed.
+    differing: Vec<usize>,
     question: u64,
     phase: Phase,
 }
@@ -152,7 +154,7 @@ impl Proposer {
     pub fn take_over(lists: Lists, ballot: BallotNumber, resolves_proposal: bool) -> Self {
         let quorum = ReadQuorum::new(&lists.reading.0, lists.reading.1);
         let phase = Phase::Preparing { quorum, found: None, has: Vec::new(), resolves_proposal };
-        Self { lists, ballot, number: 0, last: None, question: 0, phase }
+        Self { lists, ballot, number: 0, last: None, differing: Vec::new(), question: 0, phase }
     }
 
     /// One for a holder that reads, in the ballot of a proposal, what it [lacks](super::Record::lacks) to accept it.
@@ -350,6 +352,12 @@ impl Proposer {
         Some(Step::AcceptHere(own.me, self.accept(own.me, proposal, Some(own))))
     }
 
+    /// Positions in the last [`Step::Read`] of the keys whose copies differed among the holders that answered.
+    #[must_use]
+    pub fn differing(&self) -> &[usize] {
+        &self.differing
+    }
+
     /// Counts each holder that has not answered as failed.
     pub fn give_up(&mut self) -> Step {
         let silent: Vec<_> = self.messages().into_iter().map(|(member, _)| member).collect();
@@ -377,6 +385,7 @@ impl Proposer {
                 Step::Ask
             }
             Phase::Reading { known, versions, .. } => {
+                self.differing = (0..versions.len()).filter(|&at| versions[at].len() > 1).collect();
                 let objects = versions.into_iter().map(|versions| {
                     let objects = versions.into_iter().map(|(_, object)| object);
                     objects.reduce(|all, object| all.merge(&object)).unwrap_or_default()
@@ -414,8 +423,10 @@ fn add(known: &[OwnCopy], versions: &mut [Versions], answer: &[Option<Bytes>]) -
     let mut new = Vec::new();
     for (at, theirs) in answer.iter().enumerate() {
         let theirs = theirs.clone().unwrap_or_else(|| known[at].item.object.clone());
-        if !theirs.is_empty() && versions[at].iter().all(|(object, _)| *object != theirs) {
-            new.push((at, (theirs.clone(), Object::decode(theirs).ok()?)));
+        if versions[at].iter().all(|(object, _)| *object != theirs) {
+            let decoded =
+                if theirs.is_empty() { Object::default() } else { Object::decode(theirs.clone()).ok()? };
+            new.push((at, (theirs, decoded)));
         }
     }
     new.into_iter().for_each(|(at, version)| versions[at].push(version));

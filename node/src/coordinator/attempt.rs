@@ -1,12 +1,10 @@
-//! A request is carried out by the ring in force. If that changes the lists of its keys before anything is done, it begins anew. So does
-//! a write that a node was asked for and has not answered, with [later timestamps](Timestamps).
+//! A request is executed by the ring in force. If that changes the lists of its keys before anything is done, the request begins again.
 
 use super::{Coordinator, RequestError};
 use crate::config::Limits;
 use crate::replica::ReplicaError;
 use annulus_proto::v1::{Failure, failure, reply};
-use dynamo::hlc::{Hlc, Span};
-use parking_lot::Mutex;
+use dynamo::hlc::Hlc;
 use std::future::Future;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
@@ -21,7 +19,7 @@ pub(super) enum AttemptError {
     Retry,
     /// The same once the ring of this epoch is here, in which the lists of its keys are others.
     RingChanged(u64),
-    /// Nothing was done: a write would have got this timestamp, and may not.
+    /// The timestamp of a write was refused. One just after this would be accepted.
     Overdue(Hlc),
     /// The request failed.
     Request(RequestError),
@@ -45,17 +43,6 @@ impl<E: Into<AttemptError>> From<E> for BallotError {
     }
 }
 
-/// Which timestamps a write may still get: later ones each time that another node is asked.
-#[derive(Debug, Default)]
-pub(super) struct Timestamps(Mutex<Remaining>);
-
-#[derive(Debug, Default)]
-struct Remaining {
-    span: Span,
-    /// Latest timestamp that the write may get by a request without an answer.
-    sent: Option<Hlc>,
-}
-
 impl AttemptError {
     /// The same where the request may have taken place before. Refusals say that it has not.
     pub(super) fn after_unknown(self) -> Self {
@@ -69,38 +56,6 @@ impl AttemptError {
                 Self::Request(RequestError::Unavailable { got: 0, need: 1, missing })
             }
         }
-    }
-}
-
-impl Timestamps {
-    pub(super) fn within(span: Span) -> Self {
-        Self(Mutex::new(Remaining { span, sent: None }))
-    }
-
-    /// Those that are left, should what was sent be carried out late.
-    pub(super) fn left(&self) -> Span {
-        let Remaining { span, sent } = *self.0.lock();
-        Span { after: span.after.max(sent.unwrap_or_default()), ..span }
-    }
-
-    /// Those for a request that is sent now. If this is part of another one, some are left for what that does next.
-    pub(super) fn send(&self, now: Hlc, limits: &Limits) -> Span {
-        let timeout_ms = u64::try_from(forward_timeout(limits).as_millis()).unwrap_or(u64::MAX);
-        let span = self.left();
-        let sent = span.first(now, timeout_ms, timeout_ms / 4);
-        *self.0.lock() = Remaining { span, sent: sent.until };
-        sent
-    }
-
-    /// What was sent will not be carried out any more.
-    pub(super) fn has_ended(&self) {
-        self.0.lock().sent = None;
-    }
-
-    /// The write would have got this timestamp.
-    pub(super) fn refused(&self, given: Hlc) {
-        let span = self.left().refused(given);
-        *self.0.lock() = Remaining { span, sent: None };
     }
 }
 

@@ -1,8 +1,8 @@
 //! What this node does for its peers: for their coordinators, and as a leader or holder of hash slots.
 
-use super::attempt::{AttemptError, Timestamps, failed, invalid};
-use super::forward::span_of;
+use super::attempt::{AttemptError, failed, invalid};
 use super::slot::{Body, Transaction, preference_list};
+use super::timestamps::{DatingFields, Timestamps, outcome_unknown};
 use super::{Causality, Consistency, Coordinator, RequestError, Write};
 use crate::fault_injection;
 use crate::peers::{Handled, RequestHandler};
@@ -18,6 +18,7 @@ use annulus_proto::v1::{
     TakeReply, TakeRequest, Transact, Wait, coordinate, failure, found, read, reply, request::Operation,
 };
 use bytes::Bytes;
+use dynamo::dating::Dating;
 use dynamo::hlc::Hlc;
 use dynamo::object::{Change, Context, Payload};
 use dynamo::token::{SLOTS, Token, slot, slots};
@@ -131,7 +132,7 @@ impl Coordinator {
                 let target = uuid_from("incarnation", &hint.incarnation).map_err(invalid)?;
                 let object = replica.hints.read(target, token, &key).map_err(|error| refused(error.into()))?;
                 let object = found::Object { at: 0, object: object.unwrap_or_default() };
-                Ok(reply::Result::Found(Found { objects: vec![object] }))
+                Ok(reply::Result::Found(Found { objects: vec![object], readers: Vec::new() }))
             }
             Some(Operation::Conclude(partition)) => {
                 Box::pin(self.conclude_for(installed, partition, placement_epoch)).await
@@ -214,7 +215,8 @@ impl Coordinator {
             }
             objects.push(found::Object { at, object });
         }
-        Ok(reply::Result::Found(Found { objects }))
+        let readers = self.lease_readers(read.items.iter().map(|item| &item.key));
+        Ok(reply::Result::Found(Found { objects, readers }))
     }
 
     /// Coordinates a write for a node that is no replica of its key.
@@ -238,20 +240,30 @@ impl Coordinator {
             };
             return self.coordinated(outcome).await;
         }
-        let span = span_of(message.after, message.until);
+        let Coordinate { after, until, timestamp, is_final, .. } = message;
+        let dating = Dating::from(DatingFields { after, until, timestamp, is_final });
         let (write, options) = from_message(message).map_err(invalid)?;
-        let timestamps = Timestamps::within(span);
+        let timestamps = Timestamps::received(dating);
         let written = async {
             let written = self.coordinate(installed, key, &write, options, &timestamps).await;
-            let written = written.map_err(|error| match error {
-                // A transaction that was given up may write it.
-                AttemptError::Retry | AttemptError::RingChanged(_) if timestamps.left() != span => {
-                    AttemptError::Overdue(timestamps.left().after)
+            // A transaction that was given up may still execute the write, so the sender must not be told that nothing was done.
+            let written = written.map_err(|error| match (error, timestamps.here()) {
+                _ if timestamps.may_be_applied() => outcome_unknown().into(),
+                (AttemptError::Retry | AttemptError::RingChanged(_), left @ Dating::Within(span))
+                    if left != dating =>
+                {
+                    AttemptError::Overdue(span.after)
                 }
-                error => error,
+                (error, _) => error,
             })?;
             let (timestamp, context) = (written.timestamp.0, written.context.encode());
-            Ok(Coordinated { timestamp, context, existed: written.existed, outcome: Bytes::new() })
+            Ok(Coordinated {
+                timestamp,
+                context,
+                existed: written.existed,
+                now: self.parts.replica.now().0,
+                outcome: Bytes::new(),
+            })
         };
         self.coordinated(written).await
     }
@@ -315,7 +327,7 @@ impl Coordinator {
         installed: &Arc<Installed>,
         message: Transact,
     ) -> Result<reply::Result, reply::Result> {
-        let Transact { keys, program, change, replicas, after, until, place } = message;
+        let Transact { keys, program, change, replicas, after, until, place, timestamp, is_final } = message;
         let serves =
             |key: &Bytes| installed.me.is_some_and(|me| preference_list(installed, slot(key)).contains(&me));
         if !keys.first().is_some_and(serves) {
@@ -328,10 +340,13 @@ impl Coordinator {
         let standing = place.and_then(|Wait { since_ms, node, number, .. }| {
             Some((since_ms, (uuid_from("node", &node).ok()?, number)))
         });
-        let transaction =
-            Transaction { span: span_of(after, until), standing, ..Transaction::new(body, wanted(replicas)) };
+        let dating = DatingFields { after, until, timestamp, is_final }.into();
+        let transaction = Transaction { dating, standing, ..Transaction::new(body, wanted(replicas)) };
         match self.in_time(self.transact_as_leader(installed, keys, transaction)).await {
-            Ok(outcome) => Ok(reply::Result::Coordinated(Coordinated { outcome, ..Coordinated::default() })),
+            Ok(outcome) => {
+                let Hlc(now) = self.parts.replica.now();
+                Ok(reply::Result::Coordinated(Coordinated { outcome, now, ..Coordinated::default() }))
+            }
             Err(AttemptError::Request(error @ RequestError::Unavailable { .. })) => {
                 let failure = Failure { code: code_of(&error) as i32, message: error.to_string(), undone: true };
                 Err(reply::Result::Failure(failure))

@@ -1,21 +1,22 @@
-//! Having another node carry out what this one may not: a write of a key that it is no replica of, and a transaction on a hash slot that
-//! another node leads.
+//! Forwarding: a write to a replica of its key, and a transaction to the leader of its hash slot.
 
-use super::attempt::{AttemptError, Timestamps, forward_timeout};
+use super::attempt::{AttemptError, forward_timeout};
+use super::timestamps::{DatingFields, Timestamps};
 use super::{Coordinator, RequestError};
 use crate::peers::{Answer, PeerError};
 use crate::ring_state::Installed;
 use annulus_proto::v1::{Coordinate, Coordinated, Failure, Transact, failure, reply, request::Operation};
 use bytes::Bytes;
-use dynamo::hlc::{Hlc, Span};
+use dynamo::dating::Dating;
+use dynamo::hlc::Hlc;
 use dynamo::preference::MemberIndex;
 
 impl Coordinator {
     /// Asks some members in turn, those that can be reached first. One that was lost only just now is waited for.
     ///
-    /// One that fails after it was sent the request may have carried it out, or may do so later. The next is asked only if the request is
-    /// `repeatable`: a write that gets a later timestamp there. `None`: none of them has answered. Boxed, so that a request
-    /// which is not forwarded is no larger for it.
+    /// A member that fails after it was sent the request may have executed it, or may do so later. So the next is asked only if the request
+    /// is `repeatable`: a plain write, which its timestamp keeps from taking effect twice. `None`: no member has answered. Boxed, so that
+    /// a request which is not forwarded is no larger for it.
     pub(super) async fn forward(
         &self,
         installed: &Installed,
@@ -34,14 +35,14 @@ impl Coordinator {
         for peer in peers {
             let mut request = request.clone();
             if let Some(timestamps) = repeatable {
-                limit_to(&mut request, timestamps.send(self.parts.replica.now(), limits));
+                set_dating(&mut request, timestamps.send(&self.parts.replica, limits));
             }
             let answer = tokio::time::timeout(limit, peer.request(key.clone(), placement_epoch, request)).await;
             let answer = answer.unwrap_or(Err(PeerError::Lost));
             let is_open = leaves_open(&answer);
             may_be_done |= is_open;
             match repeatable {
-                Some(timestamps) if !is_open => timestamps.has_ended(),
+                Some(timestamps) if !is_open => timestamps.not_applied(),
                 None if is_open => {
                     let why = match answer {
                         Ok(reply::Result::Failure(failure)) => failure.message,
@@ -52,7 +53,11 @@ impl Coordinator {
                 _ => {}
             }
             match answer {
-                Ok(reply::Result::Coordinated(done)) => return Ok(Some(done.into())),
+                Ok(reply::Result::Coordinated(done)) => {
+                    repeatable
+                        .map_or(Ok(()), |timestamps| timestamps.check_skew(&self.parts.replica, Hlc(done.now)))?;
+                    return Ok(Some(done.into()));
+                }
                 Ok(reply::Result::StaleEpoch(stale)) => return Err(AttemptError::RingChanged(stale.epoch)),
                 Ok(reply::Result::Overdue(given)) => return Err(AttemptError::Overdue(Hlc(given))),
                 Ok(reply::Result::Failure(failure)) if failure.code == failure::Code::NotAReplica as i32 => {
@@ -82,18 +87,12 @@ fn leaves_open(answer: &Answer) -> bool {
     }
 }
 
-/// Has a write get one of these timestamps.
-fn limit_to(request: &mut Operation, span: Span) {
-    if let Operation::Coordinate(Coordinate { after, until, .. })
-    | Operation::Transact(Transact { after, until, .. }) = request
+fn set_dating(request: &mut Operation, dating: Dating) {
+    if let Operation::Coordinate(Coordinate { after, until, timestamp, is_final, .. })
+    | Operation::Transact(Transact { after, until, timestamp, is_final, .. }) = request
     {
-        (*after, *until) = (span.after.0, span.until.unwrap_or_default().0);
+        DatingFields { after: *after, until: *until, timestamp: *timestamp, is_final: *is_final } = dating.into();
     }
-}
-
-/// What a request [was limited to](limit_to).
-pub(super) fn span_of(after: u64, until: u64) -> Span {
-    Span { after: Hlc(after), until: Some(Hlc(until)).filter(|until| *until > Hlc::default()) }
 }
 
 /// The error for a request that could not be sent to any of these members.

@@ -1,15 +1,19 @@
-//! A read: this node's own copy, if it has one, and those of as many others as r says. They are told the hash of what is
-//! here, and send what they have only if it differs (Cassandra's digest reads); then all is merged, and a replica that had less is
-//! repaired. Keys that are asked for at once and have the same replicas are read together.
+//! A read: this node's own copy, if it has one, and those of as many other replicas as r requires. They are sent the hash of the own copy,
+//! and return theirs only if it differs (Cassandra's digest reads). Keys that are requested together and have the same replicas share
+//! these messages.
+//!
+//! `repair` merges the answers, and makes sure that later reads find the result. `fallbacks` completes a read when too few replicas are up.
+
+mod fallbacks;
+mod repair;
 
 use super::attempt::AttemptError;
 use super::{Consistency, Coordinator, RequestError};
 use crate::fault_injection;
-use crate::peers::{Answer, Peer, PeerError};
-use crate::replica::{Hashed, Here, OperationGuard, ReplicaError};
+use crate::peers::{Answer, Outage, Peer, PeerError};
+use crate::replica::{Hashed, Here, NodeId, OperationGuard, ReplicaError};
 use crate::ring_state::Installed;
-use annulus_proto::uuid_bytes;
-use annulus_proto::v1::{Read, ReadHint, found, read, reply, request::Operation};
+use annulus_proto::v1::{Read, failure, found, read, reply, request::Operation};
 use bytes::Bytes;
 use dynamo::object::{CodecError, Object};
 use dynamo::preference::MemberIndex;
@@ -67,11 +71,19 @@ struct State {
     quorum: ReadQuorum,
     /// Members that were not asked.
     next: Vec<MemberIndex>,
-    /// How many fallbacks were needed so far.
-    fallbacks: usize,
     /// What members have that differs from what is here.
     answers: Vec<(MemberIndex, Vec<found::Object>)>,
+    /// Nodes that read one of the keys alone, by a lease of a replica that has answered.
+    readers: Vec<NodeId>,
     failures: Vec<String>,
+    /// Replicas that cannot read their disks.
+    broken: Vec<MemberIndex>,
+    /// Whether a replica cannot answer for the moment, as while it waits for an undecided transaction.
+    is_any_waiting: bool,
+    /// Whether a replica is up, and has no room for the request. Trying again at once would add to its load.
+    is_any_overloaded: bool,
+    /// Whether fallbacks have answered for replicas.
+    has_fallbacks: bool,
     /// How many have yet to answer.
     awaited: usize,
     /// Those that were asked.
@@ -100,7 +112,7 @@ impl Coordinator {
         }
         let quorum_read = QuorumRead::begin(self, installed, vec![key_read], options);
         quorum_read.wait_for_quorum().await?;
-        Ok(quorum_read.shown(0, &quorum_read.answers())?)
+        Ok(quorum_read.merge(0, &quorum_read.answers()).shown().await?)
     }
 
     /// Reads a key alone, if there is nothing to wait for.
@@ -126,12 +138,13 @@ impl Coordinator {
             own_copies.push(self.wait_for_own_copy(key).await);
         }
         let mut read: Vec<_> = keys.iter().map(|_| None).collect();
+        let mut merged = Vec::new();
         for (positions, quorum_read) in self.begin_all(&keys, &own_copies, options, &mut read) {
             match quorum_read.wait_for_quorum().await {
                 Ok(()) => {
                     let answers = quorum_read.answers();
                     for (at, position) in positions.into_iter().enumerate() {
-                        read[position] = Some(quorum_read.shown(at, &answers));
+                        merged.push((position, quorum_read.merge(at, &answers)));
                     }
                 }
                 Err(AttemptError::Retry | AttemptError::RingChanged(_) | AttemptError::Overdue(_)) => {}
@@ -141,6 +154,9 @@ impl Coordinator {
                     positions.into_iter().for_each(|position| read[position] = Some(Err(error.clone())));
                 }
             }
+        }
+        for (position, merged) in merged {
+            read[position] = Some(merged.shown().await);
         }
         let left: Vec<usize> = (0..keys.len()).filter(|&at| read[at].is_none()).collect();
         let alone = left.iter().map(|&at| self.read(keys[at].clone(), options));
@@ -197,7 +213,10 @@ impl Coordinator {
         let needed = replicas(installed, list, options).clamp(1, list.len());
         let own_copy = own_copy.filter(|_| installed.me.is_some_and(|me| list.contains(&me)));
         // Clients that say how many are to be asked, or trust no clock, have them asked.
-        let may_be_alone = own_copy.is_some() && options.read.is_none() && !options.strict;
+        let may_be_alone = own_copy.is_some()
+            && options.read.is_none()
+            && !options.strict
+            && !self.parts.replica.may_be_unreplicated(token);
         KeyRead {
             key: key.clone(),
             token,
@@ -217,7 +236,8 @@ impl Coordinator {
         }
         let object = self.parts.replica.read(key_read.token, &key_read.key, key_read.placement_epoch).ok()?;
         let object = decode(object.unwrap_or_default()).ok()?;
-        let is_valid = self.parts.replica.failed_commits() == failed_commits;
+        let is_replicated = key_read.needed == 1 || !self.parts.replica.may_be_unreplicated(key_read.token);
+        let is_valid = is_replicated && self.parts.replica.failed_commits() == failed_commits;
         is_valid.then(|| self.parts.replica.without_flushed(&key_read.key, object))
     }
 }
@@ -236,9 +256,13 @@ impl QuorumRead {
         let mut state = State {
             quorum: ReadQuorum::new(list, needed),
             next: list.iter().copied().filter(|member| installed.me != Some(*member)).collect(),
-            fallbacks: 0,
             answers: Vec::with_capacity(needed),
+            readers: Vec::new(),
             failures: Vec::new(),
+            broken: Vec::new(),
+            is_any_waiting: own_copy.is_none() && installed.me.is_some_and(|me| list.contains(&me)),
+            is_any_overloaded: false,
+            has_fallbacks: false,
             awaited: 0,
             asked: Vec::with_capacity(needed),
             lost: Vec::new(),
@@ -256,6 +280,7 @@ impl QuorumRead {
                     state.newer = Some(coordinator.parts.ring.epoch());
                 }
                 Ok(here) => {
+                    state.readers = coordinator.lease_readers(keys.iter().map(|key_read| &key_read.key));
                     state.answers.push((me, Vec::new()));
                     state.quorum.add_answer(me);
                     return Some(here);
@@ -265,6 +290,7 @@ impl QuorumRead {
                 }
                 Err(error) => {
                     state.failures.push(format!("this node ({error})"));
+                    state.broken.push(me);
                     state.quorum.add_failure(me);
                 }
             }
@@ -297,13 +323,27 @@ impl QuorumRead {
         let mut look = self.began;
         while look < until {
             look = until.min(look + LOOK_PAUSE);
-            if let Ok(outcome) = timeout_at(look, self.outcome()).await {
-                return outcome;
+            let failure = match timeout_at(look, self.outcome()).await {
+                Ok(Err(AttemptError::Request(failure))) => Some(failure),
+                Ok(outcome) => return outcome,
+                Err(_) => None,
+            };
+            {
+                let mut state = self.state.lock();
+                let stalled = |peer: &Arc<Peer>| peer.health().stalled_for() >= LOOK_PAUSE;
+                if look - self.began >= limits.replica_timeout / 2 || state.asked.iter().any(stalled) {
+                    self.ask_next(&mut state);
+                }
             }
-            let mut state = self.state.lock();
-            let stalled = |peer: &Arc<Peer>| peer.health().stalled_for() >= LOOK_PAUSE;
-            if look - self.began >= limits.replica_timeout / 2 || state.asked.iter().any(stalled) {
-                self.ask_next(&mut state);
+            // Boxed, so that a read that needs no fallbacks is no larger for it.
+            let outage = Box::pin(self.outage()).await;
+            if outage == Some(Outage::Confirmed) && Box::pin(self.ask_fallbacks()).await {
+                return Ok(());
+            }
+            if let Some(failure) = failure {
+                let State { is_any_waiting, is_any_overloaded, .. } = *self.state.lock();
+                let may_succeed = (is_any_waiting || outage == Some(Outage::Unconfirmed)) && !is_any_overloaded;
+                return Err(if may_succeed { AttemptError::Retry } else { failure.into() });
             }
         }
         Err(RequestError::TimedOut(limits.request_timeout).into())
@@ -327,7 +367,7 @@ impl QuorumRead {
         .await
     }
 
-    /// Asks the next member that can be reached. If none can, the next one, should it be back in a moment, and a fallback.
+    /// Asks the next member that can be reached. If none can, the next one, should it be back in a moment.
     fn ask_next(self: &Arc<Self>, state: &mut State) {
         let Some(&first) = state.next.first() else { return };
         let peers = &self.coordinator.parts.peers;
@@ -339,7 +379,7 @@ impl QuorumRead {
         };
         let member = state.next.remove(at);
         let Some(peer) = peer else {
-            return self.failed(state, member, None, &PeerError::Down);
+            return self.failed(state, member, &PeerError::Down);
         };
         if self.keys[0].may_have_lease {
             self.coordinator.misses_lease(&peer);
@@ -352,155 +392,56 @@ impl QuorumRead {
         let read = Read { items: self.keys.iter().enumerate().map(item).collect() };
         let placement_epoch = self.keys.iter().map(|key_read| key_read.placement_epoch).max().unwrap_or_default();
         let quorum_read = self.clone();
-        let on_reply = move |answer| quorum_read.take(member, None, answer);
+        let on_reply = move |answer| quorum_read.take(member, answer);
         match peer.send(Bytes::new(), placement_epoch, Operation::Read(read), on_reply) {
             Ok(()) => {
-                let is_up = peer.is_up();
                 state.asked.push(peer);
                 state.awaited += 1;
-                if !is_up && self.sloppy {
-                    self.ask_fallback(state, member);
-                }
             }
-            Err(error) => self.failed(state, member, None, &error),
+            Err(error) => {
+                state.is_any_overloaded |= error == PeerError::Overloaded;
+                self.failed(state, member, &error);
+            }
         }
     }
 
-    /// A member has not answered, or a fallback in its place: another one is asked.
-    fn failed(
-        self: &Arc<Self>,
-        state: &mut State,
-        member: MemberIndex,
-        fallback: Option<MemberIndex>,
-        why: &dyn std::fmt::Display,
-    ) {
-        let name = self.installed.name(member);
-        state.failures.push(match fallback.map(|fallback| self.installed.name(fallback)) {
-            None => format!("{name} ({why})"),
-            Some(fallback) => format!("{fallback} in the place of {name} ({why})"),
-        });
+    /// A member has not answered: another one is asked.
+    fn failed(self: &Arc<Self>, state: &mut State, member: MemberIndex, why: &dyn std::fmt::Display) {
+        state.failures.push(format!("{} ({why})", self.installed.name(member)));
         state.quorum.add_failure(member);
-        if !state.next.is_empty() {
-            self.ask_next(state);
-        } else if self.sloppy {
-            self.ask_fallback(state, member);
-        }
+        self.ask_next(state);
     }
 
-    /// Asks the next reachable fallback for what it holds in the place of a member.
-    fn ask_fallback(self: &Arc<Self>, state: &mut State, target: MemberIndex) {
-        let (view, key_read) = (&self.installed.view, &self.keys[0]);
-        let Some(incarnation) = view.member(target).map(|member| member.incarnation) else { return };
-        while let Some(fallback) = view.fallbacks(view.partition(key_read.token)).nth(state.fallbacks) {
-            state.fallbacks += 1;
-            if self.installed.me == Some(fallback) {
-                let held = self.coordinator.parts.replica.hints.read(incarnation, key_read.token, &key_read.key);
-                let Ok(object) = held else { continue };
-                state.answers.push((target, vec![found::Object { at: 0, object: object.unwrap_or_default() }]));
-                state.quorum.add_answer(target);
-                return;
-            }
-            let peer = self.coordinator.parts.peers.by_index(fallback).filter(|peer| peer.is_up());
-            let hint = ReadHint { incarnation: uuid_bytes(incarnation) };
-            let asked = peer.is_some_and(|peer| {
-                let quorum_read = self.clone();
-                let on_reply = move |answer| quorum_read.take(target, Some(fallback), answer);
-                peer.send(key_read.key.clone(), key_read.placement_epoch, Operation::ReadHint(hint), on_reply)
-                    .is_ok()
-            });
-            if asked {
-                state.awaited += 1;
-                return;
-            }
-        }
-    }
-
-    /// Takes note of an answer for a member: its own, or that of the fallback in its place.
-    fn take(self: &Arc<Self>, member: MemberIndex, fallback: Option<MemberIndex>, answer: Answer) {
+    /// Records the answer of a member.
+    fn take(self: &Arc<Self>, member: MemberIndex, answer: Answer) {
         let mut state = self.state.lock();
         state.awaited -= 1;
         match answer {
             Ok(reply::Result::Found(found)) if self.here.is_some() || found.objects.len() == self.keys.len() => {
                 state.answers.push((member, found.objects));
+                state.readers.extend(found.readers);
                 state.quorum.add_answer(member);
             }
             Ok(reply::Result::StaleEpoch(stale)) => state.newer = Some(stale.epoch),
-            Err(PeerError::Lost) if fallback.is_none() && !state.lost.contains(&member) => {
+            Ok(reply::Result::Failure(failure)) => {
+                match failure.code() {
+                    failure::Code::Storage => state.broken.push(member),
+                    failure::Code::Unavailable | failure::Code::NotAReplica => state.is_any_waiting = true,
+                    _ => state.is_any_overloaded = true,
+                }
+                self.failed(&mut state, member, &failure.message);
+            }
+            Err(PeerError::Lost) if !state.lost.contains(&member) => {
                 state.lost.push(member);
                 state.next.push(member);
                 self.ask_next(&mut state);
             }
-            answer => {
-                let why = match answer {
-                    Ok(reply::Result::Failure(failure)) => failure.message,
-                    Ok(_) => PeerError::Protocol.to_string(),
-                    Err(error) => error.to_string(),
-                };
-                self.failed(&mut state, member, fallback, &why);
-            }
+            answer => self.failed(&mut state, member, &answer.err().unwrap_or(PeerError::Protocol)),
         }
         let decided = state.newer.is_some() || state.awaited == 0 || state.quorum.progress() == Progress::Done;
         if let Some(client) = state.client.take_if(|_| decided) {
             drop(state);
             client.wake();
-        }
-    }
-
-    /// Takes what has been answered.
-    fn answers(&self) -> Vec<(MemberIndex, Vec<found::Object>)> {
-        std::mem::take(&mut self.state.lock().answers)
-    }
-
-    /// What the answers say of one of the keys, as it is shown.
-    fn shown(&self, at: usize, answers: &[(MemberIndex, Vec<found::Object>)]) -> Result<Object, RequestError> {
-        let merged = self.merged(at, answers)?;
-        Ok(self.coordinator.parts.replica.without_flushed(&self.keys[at].key, merged))
-    }
-
-    /// The same as one; a replica that has less than that is sent it.
-    fn merged(&self, at: usize, answers: &[(MemberIndex, Vec<found::Object>)]) -> Result<Object, RequestError> {
-        let here = self.here.as_ref().map(|here| here[at].value.clone()).unwrap_or_default();
-        if answers.iter().all(|(_, objects)| objects.is_empty()) {
-            return decode(here).map_err(undecodable);
-        }
-        let found = |(member, objects): &(MemberIndex, Vec<found::Object>)| {
-            let other = objects.iter().find(|found| found.at as usize == at);
-            (*member, other.map_or_else(|| here.clone(), |found| found.object.clone()))
-        };
-        let answers: Vec<(MemberIndex, Bytes)> = answers.iter().map(found).collect();
-        let first = answers.first().map(|(_, object)| object.clone()).unwrap_or_default();
-        let same = |object: &Bytes| object.as_ptr() == first.as_ptr() || *object == first;
-        if answers.iter().all(|(_, object)| same(object)) {
-            return decode(first).map_err(undecodable);
-        }
-        let mut merged = Object::default();
-        for (_, object) in &answers {
-            merged = merged.merge(&decode(object.clone()).map_err(undecodable)?);
-        }
-        // As for hints: what a program that is no member sends late could bring deleted keys back.
-        if self.installed.me.is_none() {
-            return Ok(merged);
-        }
-        let encoded = merged.encode();
-        for (member, _) in answers.iter().filter(|(_, object)| *object != encoded) {
-            self.repair(*member, &self.keys[at], encoded.clone());
-        }
-        Ok(merged)
-    }
-
-    fn repair(&self, member: MemberIndex, key_read: &KeyRead, merged: Bytes) {
-        let &KeyRead { ref key, token, placement_epoch, .. } = key_read;
-        let key = key.clone();
-        if self.installed.me == Some(member) {
-            let (replica, operation) = (self.coordinator.parts.replica.clone(), self.operation.clone());
-            tokio::spawn(async move {
-                let _ = replica.merge(token, &key, merged, placement_epoch).await;
-                drop(operation);
-            });
-        } else if let Some(peer) = self.coordinator.parts.peers.by_index(member) {
-            // Anti-entropy sees to those that cannot be reached.
-            let operation = self.operation.clone();
-            let _ = peer.send(key, placement_epoch, Operation::Store(merged), |_| drop(operation));
         }
     }
 }

@@ -16,10 +16,12 @@ mod notify;
 mod occupied;
 mod publish;
 mod put;
+mod put_all;
 mod read_leases;
 mod replicate;
 mod scan;
 mod slot;
+mod timestamps;
 mod tracking;
 
 pub use figures::Figures;
@@ -46,7 +48,7 @@ use annulus_redis::store::{
     Written,
 };
 use bytes::Bytes;
-use dynamo::object::{Change, Object, Outcome, Payload};
+use dynamo::object::{Change, Object, Outcome};
 use dynamo::ring::RingView;
 use futures::future::BoxFuture;
 use slot::Transaction;
@@ -140,11 +142,15 @@ impl KeyValue for Coordinator {
     }
 
     async fn put(&self, key: Bytes, write: Write, options: Consistency) -> Result<Written, RequestError> {
-        self.check_key(&key)?;
-        if let Payload::Bytes(value) = &write.payload {
-            self.check_value(value.len())?;
-        }
-        self.write(&key, &write, options).await
+        self.write(&key, &write, options, None).await
+    }
+
+    async fn put_all(
+        &self,
+        writes: Vec<(Bytes, Write)>,
+        options: Consistency,
+    ) -> Vec<Result<Written, RequestError>> {
+        self.write_all(&writes, options).await
     }
 
     async fn change(&self, key: Bytes, change: Change, options: Consistency) -> Result<Outcome, RequestError> {

@@ -1,21 +1,23 @@
 //! A plain write, from the client's request until a quorum has it.
 //!
-//! A replica of the key coordinates it: it stores the new object (`replica/update.rs`) and sends it to the other holders (`replicate`). A
-//! node that is no replica forwards the write to one, and to the next with a later span of timestamps if that does not answer
-//! (`dynamo::hlc::Span`). A value that a transaction has written is replaced in a transaction.
+//! A replica of the key coordinates it: it stores the new object (`replica/update.rs`) and sends it to the other replicas (`replicate`). A
+//! node that is not a replica forwards the write to one, and repeats it at the next if there is no answer (`timestamps`). A value that a
+//! transaction has written is replaced in a transaction.
 
-use super::attempt::{AttemptError, Timestamps, forward_timeout};
+use super::attempt::{AttemptError, forward_timeout};
 use super::forward::unreachable;
 use super::get::undecodable;
 use super::replicate::Replication;
 use super::slot::Transaction;
+use super::timestamps::{SharedTimestamp, Timestamps};
 use super::{Causality, Consistency, Coordinator, RequestError, Write, Written};
 use crate::fault_injection;
 use crate::replica::{Coordinated, ReplicaError, Transactions};
 use crate::ring_state::Installed;
 use annulus_proto::v1::{Coordinate, coordinate, request::Operation};
 use bytes::Bytes;
-use dynamo::hlc::{Hlc, Span};
+use dynamo::dating::Dating;
+use dynamo::hlc::Hlc;
 use dynamo::object::{Change, Condition, Context, Expiry, Outcome, Payload, original_string};
 use std::sync::Arc;
 use tokio::time::timeout;
@@ -23,28 +25,42 @@ use tokio::time::timeout;
 /// A write that this node has coordinated.
 struct WrittenHere {
     written: Written,
-    /// Whether a holder has a value with a later timestamp, which may have been answered before this write began.
-    is_too_early: bool,
+    /// The timestamp of a later value at another replica, if a clock that is ahead has given it. That value may have been acknowledged before
+    /// this write began.
+    dated_ahead: Option<Hlc>,
 }
 
 impl Coordinator {
     /// Coordinates the write here if this node is a replica of the key, else forwards it to one. A replica forwards it too, if another one can
     /// be reached, while its disk is full or it is still being filled: then it does not know what the write replaces.
+    ///
+    /// `shared`: the timestamp of the command, if the write has to share it with others.
     pub(super) async fn write(
         &self,
         key: &Bytes,
         write: &Write,
         options: Consistency,
+        shared: Option<SharedTimestamp>,
     ) -> Result<Written, RequestError> {
-        let timestamps = Timestamps::default();
+        self.check_key(key)?;
+        if let Payload::Bytes(value) = &write.payload {
+            self.check_value(value.len())?;
+        }
+        let replica = &self.parts.replica;
+        let timestamps = Timestamps::new(replica, &write.payload, shared);
         let attempt = || async {
             let written = self.try_write(key, write, options, &timestamps).await;
-            if let Err(AttemptError::Overdue(given)) = written {
-                timestamps.refused(given);
+            if let Err(AttemptError::Overdue(latest)) = written {
+                timestamps.refused(replica, latest)?;
             }
-            written
+            written.map_err(|error| if timestamps.may_be_applied() { error.after_unknown() } else { error })
         };
-        self.retry_on_new_ring(attempt).await
+        let written = self.retry_on_new_ring(attempt).await?;
+        // As after a long pause of this node. Transactions that did not see the write may have been dated after it.
+        if timestamps.age() >= replica.write_lifetime() {
+            return Err(RequestError::TimedOut(self.parts.limits.request_timeout));
+        }
+        Ok(written)
     }
 
     async fn try_write(
@@ -77,8 +93,8 @@ impl Coordinator {
                 None if installed.me.is_none() => return Err(unreachable(&installed, &holders).into()),
                 None if installed.me.is_some_and(|me| placement.names(me)) => {}
                 None => {
-                    let kept = self.keep_at_fallbacks(&installed, key, write, options, timestamps.left());
-                    return Ok(Box::pin(kept).await?);
+                    let kept = self.keep_at_fallbacks(&installed, key, write, options, timestamps.here());
+                    return Box::pin(kept).await;
                 }
             }
         }
@@ -94,7 +110,7 @@ impl Coordinator {
         options: Consistency,
         timestamps: &Timestamps,
     ) -> Result<Written, AttemptError> {
-        match self.coordinate_here(installed, key, write, options, timestamps.left(), false).await? {
+        match self.coordinate_here(installed, key, write, options, timestamps.here(), false).await? {
             Some(written) => Ok(written),
             // Boxed, so that a write of a key without transactions is no larger for it.
             None => Box::pin(self.overwrite_in_transaction(installed, key, write, options, timestamps)).await,
@@ -109,17 +125,20 @@ impl Coordinator {
         key: &Bytes,
         write: &Write,
         options: Consistency,
-        span: Span,
+        dating: Dating,
         despite_transactions: bool,
     ) -> Result<Option<Written>, AttemptError> {
-        let once = || self.coordinate_once(installed, key, write, options, span, despite_transactions);
-        let Some(WrittenHere { written, is_too_early }) = once().await? else { return Ok(None) };
-        if !is_too_early {
-            return Ok(Some(written));
+        let once = || self.coordinate_once(installed, key, write, options, dating, despite_transactions);
+        let Some(WrittenHere { written, dated_ahead }) = once().await? else { return Ok(None) };
+        match (dated_ahead, dating) {
+            (None, _) => Ok(Some(written)),
+            (Some(ahead), Dating::Proposed(_) | Dating::Final(_)) => Err(AttemptError::Overdue(ahead)),
+            (Some(_), Dating::Within(_)) => {
+                // Twice is enough: this node's clock has now passed all that was acknowledged before the write began.
+                let again = Box::pin(once()).await.map_err(AttemptError::after_unknown)?;
+                Ok(again.map(|again| Written { existed: written.existed, ..again.written }))
+            }
         }
-        // Twice is enough: this node's clock has now passed all that was answered before the write began.
-        let again = Box::pin(once()).await.map_err(AttemptError::after_unknown)?;
-        Ok(again.map(|again| Written { existed: written.existed, ..again.written }))
     }
 
     async fn coordinate_once(
@@ -128,7 +147,7 @@ impl Coordinator {
         key: &Bytes,
         write: &Write,
         options: Consistency,
-        span: Span,
+        dating: Dating,
         despite_transactions: bool,
     ) -> Result<Option<WrittenHere>, AttemptError> {
         let token = installed.view.token(key);
@@ -152,36 +171,47 @@ impl Coordinator {
         };
         // No tombstone is removed until this operation has ended: a copy on its way could bring the key back.
         let (operation, failed_commits) = (replica.begin_operation(), replica.failed_commits());
+        let unreplicated = replica.begin_unreplicated(token);
         // It waits only if the commit queue is full.
         let coordinated = self.in_time(async {
-            match replica.coordinate(token, key, write, placement_epoch, transactions, span).await {
+            match replica.coordinate(token, key, write, placement_epoch, transactions, dating).await {
                 Err(ReplicaError::OfTransactions) => Ok(None),
                 Err(ReplicaError::Undecided) => Err(AttemptError::Retry),
                 coordinated => Ok::<_, AttemptError>(Some(coordinated?)),
             }
         });
-        let Some((coordinated, durable)) = coordinated.await? else { return Ok(None) };
+        let (coordinated, durable) = match coordinated.await {
+            Ok(Some(stored)) => stored,
+            not_stored => {
+                unreplicated.end();
+                return not_stored.map(|_| None);
+            }
+        };
         let Coordinated { encoded, object, timestamp, existed } = coordinated;
         let written = Written { timestamp, context: object.context(), existed };
         let (installed, durable) = (installed.clone(), Some(durable));
         let replication = Replication::begin(self, installed, key.clone(), encoded, options, durable, operation);
         replication.wait_for_quorum().await?;
+        unreplicated.end();
         if replica.failed_commits() != failed_commits && !fault_injection::is("own-failure-forgotten") {
             // The write may be at other holders only, so this node must not read alone.
             replica.read_leases.drop_all();
         }
-        // The holders may have told this node of a FLUSHDB with a later timestamp, which would hide the write.
+        // The other replicas may have reported a FLUSHDB with a later timestamp, which would hide the write.
         if replica.is_flushed(key, timestamp) {
-            return Err(AttemptError::Retry);
+            return Err(match dating {
+                Dating::Within(_) => AttemptError::Retry,
+                Dating::Proposed(_) | Dating::Final(_) => AttemptError::Overdue(replica.now()),
+            });
         }
-        let dated_ahead = replication.dated_ahead();
-        let is_too_early = dated_ahead > timestamp
-            && write.causality == Causality::Overwrite
-            && !fault_injection::is("dated-ahead-ignored");
-        if is_too_early {
-            replica.observe(dated_ahead);
-        }
-        Ok(Some(WrittenHere { written, is_too_early }))
+        let is_later = |ahead: &Hlc| {
+            Some(*ahead) > object.max_timestamp()
+                && write.causality == Causality::Overwrite
+                && !fault_injection::is("dated-ahead-ignored")
+        };
+        let dated_ahead =
+            Some(replication.dated_ahead()).filter(is_later).inspect(|ahead| replica.observe(*ahead));
+        Ok(Some(WrittenHere { written, dated_ahead }))
     }
 
     /// Replaces what transactions have written by another one, so that it comes before or after each of them. Without a
@@ -203,7 +233,7 @@ impl Coordinator {
         let (keys, transaction) = ([key.clone()], Transaction::change(change, options));
         let limits = &self.parts.limits;
         let is_sloppy = installed.view.ring().quorums.sloppy && !options.strict;
-        // Less than a node waits that has this one write, so that it does not have another one do so, too.
+        // Shorter than the timeout of a node that has forwarded the write here, so that it does not repeat it at another replica.
         let limit = if is_sloppy { forward_timeout(limits) * 3 / 4 } else { limits.request_timeout };
         let transaction = self.retry_on_new_ring(|| async {
             match self.try_transaction(&keys, &transaction, Some(timestamps)).await {
@@ -225,7 +255,7 @@ impl Coordinator {
             Err(RequestError::Unavailable { .. } | RequestError::Uncertain(_) | RequestError::TimedOut(_))
                 if is_sloppy =>
             {
-                let written = self.coordinate_here(installed, key, write, options, timestamps.left(), true).await;
+                let written = self.coordinate_here(installed, key, write, options, timestamps.here(), true).await;
                 written.map_err(AttemptError::after_unknown)?.ok_or(AttemptError::Retry)
             }
             // The same once more does no harm.
@@ -243,10 +273,11 @@ impl Coordinator {
         key: &Bytes,
         write: &Write,
         options: Consistency,
-        span: Span,
-    ) -> Result<Written, RequestError> {
+        dating: Dating,
+    ) -> Result<Written, AttemptError> {
         let operation = self.parts.replica.begin_operation();
-        let Coordinated { encoded, object, timestamp, .. } = self.parts.replica.coordinate_blind(write, span)?;
+        let Coordinated { encoded, object, timestamp, .. } =
+            self.parts.replica.coordinate_blind(key, write, dating)?;
         let (installed, key) = (installed.clone(), key.clone());
         Replication::begin(self, installed, key, encoded, options, None, operation).wait_for_quorum().await?;
         Ok(Written { timestamp, context: object.context(), existed: false })

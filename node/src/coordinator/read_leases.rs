@@ -8,7 +8,7 @@ use crate::ring_state::Installed;
 use annulus_proto::v1::{GrantLease, ReadLease, reply, request::Operation};
 use bytes::Bytes;
 use dynamo::preference::MemberIndex;
-use dynamo::token::{SLOTS, slots};
+use dynamo::token::{SLOTS, slot, slots};
 use futures::future::join_all;
 use std::sync::Arc;
 use tokio::time::{Instant, sleep_until, timeout_at};
@@ -153,6 +153,15 @@ impl Coordinator {
         }
         Box::pin(self.revoke_leases(slot, None)).await;
         Vec::new()
+    }
+
+    /// Nodes that read any of these keys alone by a lease of this one.
+    pub(super) fn lease_readers<'a>(&self, keys: impl Iterator<Item = &'a Bytes>) -> Vec<NodeId> {
+        let (leases, now) = (&self.parts.replica.read_leases, Instant::now());
+        let mut readers: Vec<NodeId> = keys.flat_map(|key| leases.readers(slot(key), now)).collect();
+        readers.sort_unstable();
+        readers.dedup();
+        readers
     }
 
     /// Returns once no node but one reads a slot alone by a lease of this one.

@@ -6,17 +6,18 @@
 
 use super::{Consistency, Coordinator, RequestError};
 use crate::fault_injection;
-use crate::peers::{Answer, PeerError};
-use crate::replica::{NodeId, OperationGuard};
+use crate::peers::{Answer, Outage, PeerError};
+use crate::replica::{NodeId, OperationGuard, ReplicaError};
 use crate::ring_state::Installed;
 use crate::storage::{OnDurable, StorageError, Submitted};
 use annulus_proto::uuid_bytes;
-use annulus_proto::v1::{Hint, RevokeLeases, Stored, reply, request::Operation};
+use annulus_proto::v1::{Hint, RevokeLeases, Stored, failure, reply, request::Operation};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::preference::MemberIndex;
 use dynamo::quorum::{Outcome, Progress, WriteQuorum};
 use dynamo::token::Token;
+use futures::future::join_all;
 use parking_lot::Mutex;
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -27,6 +28,8 @@ use uuid::Uuid;
 
 /// How long a write waits for nodes that read its key alone, once it needs nothing but them.
 const READER_PATIENCE: Duration = Duration::from_millis(5);
+/// Pause before an object is sent again to a replica that has missed it, and is not confirmed to be down.
+const RESEND_PAUSE: Duration = Duration::from_millis(20);
 
 /// One object on its way to its replicas, until the last message about it has ended.
 pub(super) struct Replication {
@@ -36,7 +39,7 @@ pub(super) struct Replication {
     key: Bytes,
     object: Bytes,
     options: Consistency,
-    /// This node's index in the ring by which it began.
+    /// This node's index in the ring by which it began, if it has stored the object before.
     me: Option<MemberIndex>,
     began: Instant,
     state: Mutex<State>,
@@ -52,6 +55,8 @@ struct State {
     /// How many fallbacks were needed so far.
     fallbacks: usize,
     failures: Vec<(MemberIndex, String)>,
+    /// Members that cannot store the object, as with a full disk.
+    refused: Vec<MemberIndex>,
     dated_ahead: Hlc,
     /// How many times something is yet to be heard.
     awaited: usize,
@@ -77,7 +82,9 @@ enum Arrival {
     RingReached,
     /// The member may or may not have it.
     Failed { member: MemberIndex, why: String },
-    /// The same, since the stream to it ended.
+    /// Its storage has refused it, or has failed.
+    Refused { member: MemberIndex, why: String },
+    /// The stream to the member ended.
     Lost(MemberIndex),
 }
 
@@ -93,7 +100,7 @@ impl Replication {
         operation: OperationGuard,
     ) -> Arc<Self> {
         let token = installed.view.token(&key);
-        let me = installed.me;
+        let me = installed.me.filter(|_| durable.is_some());
         let state = State {
             quorum: quorum(&installed, token, options),
             installed,
@@ -101,6 +108,7 @@ impl Replication {
             covered: Vec::new(),
             fallbacks: 0,
             failures: Vec::new(),
+            refused: Vec::new(),
             dated_ahead: Hlc::default(),
             awaited: 0,
             client: None,
@@ -118,7 +126,7 @@ impl Replication {
         });
         {
             let mut state = replication.state.lock();
-            if let Some(me) = me.filter(|_| durable.is_some()) {
+            if let Some(me) = me {
                 state.sent.push(me);
                 state.awaited += 1;
             }
@@ -131,15 +139,76 @@ impl Replication {
         replication
     }
 
+    /// Sends an object that was read to the replicas of its key, so that later reads find it at any majority of them. To be called while
+    /// the operation that read it is running.
+    pub(super) fn write_back(
+        coordinator: &Coordinator,
+        installed: &Arc<Installed>,
+        key: &Bytes,
+        object: Bytes,
+    ) -> Arc<Self> {
+        let replicas = installed.placement(installed.view.token(key)).preference.len();
+        let options =
+            Consistency { write: u8::try_from(replicas / 2 + 1).ok(), strict: true, ..Consistency::default() };
+        let operation = coordinator.parts.replica.begin_operation();
+        Self::begin(coordinator, installed.clone(), key.clone(), object, options, None, operation)
+    }
+
+    /// Returns once a majority has it. Replicas that cannot store anything do not keep a value from being read.
+    pub(super) async fn wait_for_write_back(self: &Arc<Self>) -> Result<(), RequestError> {
+        let stored = self.wait_for_quorum().await;
+        stored.or_else(|error| if self.state.lock().refused.is_empty() { Err(error) } else { Ok(()) })
+    }
+
     /// Returns once the quorum has the object durably, or cannot have it any more.
     pub(super) async fn wait_for_quorum(self: &Arc<Self>) -> Result<(), RequestError> {
         let limits = &self.coordinator.parts.limits;
-        if let Ok(decided) = timeout_at(self.began + limits.replica_timeout, self.outcome()).await {
-            return decided;
+        let (until, timed_out) =
+            (self.began + limits.request_timeout, RequestError::TimedOut(limits.request_timeout));
+        match timeout_at(self.began + limits.replica_timeout, self.outcome()).await {
+            Ok(decided) => decided?,
+            Err(_) => {
+                self.cover_silent();
+                timeout_at(until, self.outcome()).await.map_err(|_| timed_out.clone())??;
+            }
         }
-        self.cover_silent();
-        let outcome = timeout_at(self.began + limits.request_timeout, self.outcome()).await;
-        outcome.unwrap_or(Err(RequestError::TimedOut(limits.request_timeout)))
+        if self.state.lock().quorum.may_rely_on_hints(&[]) {
+            return Ok(());
+        }
+        // Boxed, so that a write without hints is no larger for it.
+        timeout_at(until, Box::pin(self.confirm_outage())).await.map_err(|_| timed_out)
+    }
+
+    /// Returns once the replicas for which hints stand in are confirmed to be down, or enough of them have the object after all.
+    async fn confirm_outage(self: &Arc<Self>) {
+        let peers = &self.coordinator.parts.peers;
+        loop {
+            let missing = self.state.lock().quorum.without_copy();
+            let is_down = |member: MemberIndex| async move {
+                (peers.outage(&peers.by_index(member)?).await == Outage::Confirmed).then_some(member)
+            };
+            let mut down: Vec<_> =
+                join_all(missing.iter().copied().map(is_down)).await.into_iter().flatten().collect();
+            {
+                let mut state = self.state.lock();
+                down.extend(&state.refused);
+                if state.quorum.progress() == Progress::Done && state.quorum.may_rely_on_hints(&down) {
+                    return;
+                }
+                for member in missing.into_iter().filter(|member| !down.contains(member)) {
+                    self.send_again(&mut state, member);
+                }
+            }
+            tokio::time::sleep(RESEND_PAUSE).await;
+        }
+    }
+
+    /// Sends the object to a member again, if the last attempt has failed.
+    fn send_again(self: &Arc<Self>, state: &mut State, member: MemberIndex) {
+        if state.failures.extract_if(.., |(failed, _)| *failed == member).count() > 0 {
+            let placement_epoch = state.installed.view.placement_epoch(self.token);
+            self.send(state, member, placement_epoch);
+        }
     }
 
     /// The latest timestamp of the key that was [ahead](crate::replica::Replica::dated_ahead) at a holder which has answered.
@@ -192,6 +261,10 @@ impl Replication {
             }
             Arrival::NothingToCount => {}
             Arrival::Failed { member, why } => self.failed(&mut state, member, why),
+            Arrival::Refused { member, why } => {
+                state.refused.push(member);
+                self.failed(&mut state, member, why);
+            }
             Arrival::Lost(member) => {
                 let first = state.failures.iter().all(|(failed, _)| *failed != member);
                 self.failed(&mut state, member, PeerError::Lost.to_string());
@@ -214,10 +287,11 @@ impl Replication {
         }
     }
 
-    /// The copy of a member counts only with those of readers. This node has what it writes, if it is one.
+    /// The copy of a member counts only with those of readers. A node that has stored the object before sending it need not wait for itself.
     fn require_readers(&self, state: &mut State, member: MemberIndex, readers: &[NodeId]) {
         let State { installed, quorum, .. } = state;
-        for &reader in readers.iter().filter(|&&reader| reader != self.coordinator.parts.ring.node_id()) {
+        let own = self.me.map(|_| self.coordinator.parts.ring.node_id());
+        for &reader in readers.iter().filter(|&&reader| Some(reader) != own) {
             let is_reader = |index: &MemberIndex| {
                 installed.view.member(*index).is_some_and(|member| member.incarnation.as_u64_pair().1 == reader)
             };
@@ -329,7 +403,10 @@ impl Replication {
         self.spawn(state, async move {
             match replica.store(token, &key, object, placement_epoch).await {
                 Ok(()) => replication.stored_here(member),
-                Err(error) => Arrival::Failed { member, why: error.to_string() },
+                Err(ReplicaError::RingChanged) => {
+                    Arrival::RingChanged { member, epoch: replication.coordinator.parts.ring.epoch() }
+                }
+                Err(error) => Arrival::Refused { member, why: error.to_string() },
             }
         });
     }
@@ -436,7 +513,10 @@ impl Arrival {
                 Self::Stored { member, readers, dated_ahead: Hlc(dated_ahead) }
             }
             Ok(reply::Result::StaleEpoch(stale)) => Self::RingChanged { member, epoch: stale.epoch },
-            Ok(reply::Result::Failure(failure)) => Self::Failed { member, why: failure.message },
+            Ok(reply::Result::Failure(failure)) => match failure.code() {
+                failure::Code::DiskFull | failure::Code::Storage => Self::Refused { member, why: failure.message },
+                _ => Self::Failed { member, why: failure.message },
+            },
             Ok(_) => Self::Failed { member, why: PeerError::Protocol.to_string() },
             Err(PeerError::Lost) => Self::Lost(member),
             Err(error) => Self::Failed { member, why: error.to_string() },
@@ -449,7 +529,7 @@ impl OnDurable for Replication {
         let Some(member) = self.me else { return };
         self.take(match outcome {
             Ok(()) => self.stored_here(member),
-            Err(error) => Arrival::Failed { member, why: error.to_string() },
+            Err(error) => Arrival::Refused { member, why: error.to_string() },
         });
     }
 }

@@ -16,8 +16,9 @@ mod undecided;
 
 pub use undecided::recover_pending_transactions;
 
-use super::attempt::{AttemptError, BallotError, RETRY_PAUSE, Timestamps};
+use super::attempt::{AttemptError, BallotError, RETRY_PAUSE};
 use super::forward::unreachable;
+use super::timestamps::{DatingFields, Timestamps};
 use super::{Consistency, Coordinator, RequestError};
 use crate::fault_injection;
 use crate::replica::{Standing, slot_token};
@@ -27,7 +28,7 @@ use annulus_proto::v1::{Transact, Wait, request::Operation};
 use annulus_redis::store::{HELD_BYTES_MAX, held_too_much};
 use batch::{Batch, Reply, SHARED_BYTES_MAX};
 use bytes::Bytes;
-use dynamo::hlc::Span;
+use dynamo::dating::Dating;
 use dynamo::object::Change;
 use dynamo::preference::MemberIndex;
 use dynamo::token::{SLOTS, slot};
@@ -54,8 +55,8 @@ pub(super) struct Transaction {
     pub(super) body: Body,
     /// How many replicas must have what it writes; `None`: as many as for any transaction.
     pub(super) replicas: Option<u8>,
-    /// Which timestamps it may give, if it is a change.
-    pub(super) span: Span,
+    /// How it is dated, if it is a plain write.
+    pub(super) dating: Dating,
     /// Of a blocked client that was woken, as by BLPOP: its position in the wait queue.
     pub(super) standing: Option<Standing>,
 }
@@ -128,8 +129,8 @@ impl Coordinator {
         timeout(limit, attempts).await.unwrap_or_else(|_| Err(uncertain(RequestError::TimedOut(limit))))
     }
 
-    /// One attempt, at the first holder that can be reached. `repeatable`: the transaction is a plain write, which may be sent again with
-    /// later timestamps.
+    /// One attempt, at the first holder that can be reached. `repeatable`: the transaction is a plain write, which may be sent
+    /// again.
     pub(super) async fn try_transaction(
         &self,
         keys: &[Bytes],
@@ -148,15 +149,15 @@ impl Coordinator {
         if here(leader) {
             let mut transaction = transaction.clone();
             if let Some(timestamps) = repeatable {
-                transaction.span = timestamps.send(self.parts.replica.now(), &self.parts.limits);
+                transaction.dating = timestamps.send(&self.parts.replica, &self.parts.limits);
             }
             let outcome = self.transact_as_leader(&installed, keys.to_vec(), transaction).await;
             if !matches!(outcome, Err(AttemptError::Request(RequestError::Uncertain(_)))) {
-                repeatable.inspect(|timestamps| timestamps.has_ended());
+                repeatable.inspect(|timestamps| timestamps.not_applied());
             }
             return outcome;
         }
-        let again = Timestamps::default();
+        let again = Timestamps::received(Dating::default());
         let repeatable = repeatable.or(fault_injection::is("increment-sent-again").then_some(&again));
         let (leader, request) = (std::slice::from_ref(leader), transaction.to_message(keys));
         let done = self.forward(&installed, leader, &keys[0], &request, repeatable).await?;
@@ -306,7 +307,7 @@ impl Coordinator {
 
 impl Transaction {
     pub(super) fn new(body: Body, replicas: Option<u8>) -> Self {
-        Self { body, replicas, span: Span::default(), standing: None }
+        Self { body, replicas, dating: Dating::default(), standing: None }
     }
 
     pub(super) fn program(program: Bytes, options: Consistency) -> Self {
@@ -329,14 +330,17 @@ impl Transaction {
             number,
             ..Wait::default()
         });
+        let DatingFields { after, until, timestamp, is_final } = self.dating.into();
         Operation::Transact(Transact {
             keys: keys.to_vec(),
             program,
             change,
             replicas,
             place: wait,
-            after: self.span.after.0,
-            until: self.span.until.unwrap_or_default().0,
+            after,
+            until,
+            timestamp,
+            is_final,
         })
     }
 }

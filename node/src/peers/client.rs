@@ -3,6 +3,7 @@
 use super::Peers;
 use super::frames::{FrameError, FrameReader, FrameWriter, greeting, with_ring};
 use super::health::{HEARTBEAT, Idle, IdleTimeout, PeerHealth, SUSPECTED_AFTER};
+use super::outage::Probe;
 use super::pending::{Answer, Pending, PendingRequests, UnansweredBytes, is_prompt};
 use crate::config::Limits;
 use crate::net::{self, BoxedIo};
@@ -77,6 +78,7 @@ pub struct Peer {
     pub(super) health: PeerHealth,
     /// Until when requests wait for a stream, if there is none.
     expected_until: parking_lot::Mutex<Instant>,
+    pub(super) probe: Probe,
     closed: CancellationToken,
 }
 
@@ -104,6 +106,7 @@ impl Peer {
             leaving: AtomicBool::new(false),
             health: PeerHealth::new(),
             expected_until: parking_lot::Mutex::new(Instant::now() + FIRST_CONTACT_MAX),
+            probe: Probe::default(),
             closed,
         });
         (peer, source)
@@ -171,8 +174,12 @@ impl Peer {
         if !self.is_up() || self.health.was_heard() {
             return self.is_up();
         }
-        let nothing = self.request(Bytes::new(), 0, Operation::Read(Read::default()));
-        matches!(tokio::time::timeout(SUSPECTED_AFTER, nothing).await, Ok(Ok(_)))
+        matches!(tokio::time::timeout(SUSPECTED_AFTER, self.ping()).await, Ok(Ok(_)))
+    }
+
+    /// A round trip that does nothing.
+    pub(super) async fn ping(self: &Arc<Self>) -> Answer {
+        self.request(Bytes::new(), 0, Operation::Read(Read::default())).await
     }
 
     /// Whether there is no stream to it, but probably will be in a moment, so that requests wait for that.
@@ -230,6 +237,7 @@ impl Peer {
     fn answered(&self, reply: Reply) {
         let Some(Pending { prompt, on_reply, _held }) = self.pending.take(reply.id) else { return };
         self.health.answered(prompt);
+        self.probe.has_answered();
         on_reply(reply.result.ok_or(PeerError::Protocol));
     }
 
@@ -303,7 +311,7 @@ async fn keep_stream(peer: &Arc<Peer>, peers: &Arc<Peers>, source: &mut mpsc::Re
             tracing::debug!(peer = peer.name, address = peer.address, %error, "cannot connect to peer");
         }
         // Nodes that have lost each other together do not all try at the same moment.
-        tokio::time::sleep(pause.mul_f64(rand::random_range(0.5..1.0))).await;
+        let _ = tokio::time::timeout(pause.mul_f64(rand::random_range(0.5..1.0)), peer.probe.wanted()).await;
         pause = (pause * 2).min(RETRY_MAX);
     }
 }
@@ -347,6 +355,7 @@ async fn session(
     let idle = Idle::with(hello.quiet);
     *peer.hello.lock() = hello;
     peer.health.begin(idle);
+    peer.probe.has_answered();
     peer.up.store(true, Ordering::Release);
     tracing::info!(peer = peer.name, "peer is reachable");
     let (ring_wanted, wanted) = mpsc::channel(1);
@@ -359,7 +368,7 @@ async fn session(
 
 /// Opens a stream. Requests wait for it only as long as the peer is expected.
 async fn opened(peer: &Peer, peers: &Peers, source: &mut mpsc::Receiver<Request>) -> Result<Stream, SessionError> {
-    let opening = open(peer, peers);
+    let opening = peer.probe.watch(|| open(peer, peers));
     tokio::pin!(opening);
     let expected_until = *peer.expected_until.lock();
     tokio::select! {

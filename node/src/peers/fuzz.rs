@@ -64,6 +64,8 @@ fn request(noise: &mut Noise) -> Request {
             replicas: noise.below(9) as u32,
             after: noise.number(),
             until: noise.number(),
+            timestamp: noise.number(),
+            is_final: noise.one_in(2),
             place: noise.one_in(2).then(|| Wait { number: noise.number(), node: bytes(noise), ..Wait::default() }),
         })),
         6 => {
@@ -79,6 +81,8 @@ fn request(noise: &mut Noise) -> Request {
             change: noise.one_in(2).then(|| bytes(noise)),
             after: noise.number(),
             until: noise.number(),
+            timestamp: noise.number(),
+            is_final: noise.one_in(2),
         })),
     };
     Request {
@@ -100,8 +104,10 @@ fn reply(noise: &mut Noise) -> Reply {
             objects: (0..noise.below(3))
                 .map(|_| found::Object { at: noise.below(9) as u32, object: bytes(noise) })
                 .collect(),
+            readers: (0..noise.below(3)).map(|_| noise.any()).collect(),
         }),
         2 => reply::Result::Coordinated(Coordinated {
+            now: noise.number(),
             timestamp: noise.number(),
             context: bytes(noise),
             existed: noise.one_in(2),

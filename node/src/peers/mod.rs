@@ -7,6 +7,7 @@ mod frames;
 mod fuzz;
 mod health;
 mod incoming;
+mod outage;
 mod pending;
 
 pub use client::{Peer, PeerError};
@@ -14,6 +15,7 @@ pub use exchange::{Handled, PeerService, RequestHandler};
 pub use frames::FRAME_BYTES_MAX;
 pub use health::PeerHealth;
 pub use incoming::split_protocols;
+pub use outage::Outage;
 pub use pending::Answer;
 
 use crate::config::Limits;

@@ -1,8 +1,8 @@
 //! Timestamps that were ahead of this node's wall clock when it saw them.
 //!
-//! A write that is repeated gets one, and so do those after it, since clocks follow. A node that was away then would give a later write an
-//! earlier timestamp, and that would lose. So holders tell a coordinator of such a value, and it writes once more. They tell of no others:
-//! these were written at the same time as the coordinator's, and either may win.
+//! They come from a clock that is ahead, or below data level 5 from a repeated write. A coordinator that has missed such a value would give a
+//! later write an earlier timestamp, and that write would be lost. So replicas report such values, and the coordinator writes once more.
+//! They report no others: those were written concurrently, and either may win.
 
 use super::Replica;
 use dynamo::hlc::{Clock, Hlc};
@@ -11,7 +11,7 @@ use dynamo::token::Token;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
 /// Clocks that are right differ by less, in milliseconds.
-const TOLERATED_MS: u64 = 50;
+pub const SKEW_TOLERATED_MS: u64 = 50;
 /// So long after its timestamp a write may still wait for an answer, in milliseconds.
 const UNDER_WAY_MS_MAX: u64 = 10_000;
 
@@ -21,7 +21,7 @@ pub(super) struct Ahead(AtomicU64);
 
 impl Ahead {
     pub(super) fn note(&self, timestamp: Hlc, wall_ms: u64) {
-        if (TOLERATED_MS..=Clock::DRIFT_MAX_MS).contains(&timestamp.millis().saturating_sub(wall_ms)) {
+        if (SKEW_TOLERATED_MS..=Clock::DRIFT_MAX_MS).contains(&timestamp.millis().saturating_sub(wall_ms)) {
             self.0.fetch_max(timestamp.millis(), SeqCst);
         }
     }
@@ -37,6 +37,6 @@ impl Replica {
         }
         let object = Object::decode(self.read(token, key, placement_epoch).ok()??).ok()?;
         // A clock that was set ahead stands still until the wall clock is there, and is noted only until it is near.
-        object.max_timestamp().filter(|newest| newest.millis() <= ahead_ms + TOLERATED_MS)
+        object.max_timestamp().filter(|newest| newest.millis() <= ahead_ms + SKEW_TOLERATED_MS)
     }
 }

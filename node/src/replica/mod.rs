@@ -11,6 +11,7 @@ mod actors;
 mod ahead;
 mod changes;
 mod counters;
+mod dating;
 mod disk_space;
 mod flushed;
 mod forget;
@@ -27,10 +28,13 @@ mod read_leases;
 mod recount;
 mod storage_key;
 mod transaction;
+mod unreplicated;
 mod update;
 
+pub use ahead::SKEW_TOLERATED_MS;
 pub use changes::{Changes, Names};
 pub use counters::{Counters, NOTES_PAUSE_MS, SlotScan, Sum, Weight};
+pub use dating::PROPOSAL_AGE_MAX_MS;
 pub use grace_period::{GracePeriod, OperationGuard};
 pub use hints::{HeldHint, HintPage, Hints};
 pub use leaves::Leaves;
@@ -39,6 +43,7 @@ pub use objects::{Hashed, Objects, Overlay, RecordChange};
 pub use read_leases::{Alone, Here, NodeId, READ_LEASE_TERM, ReadLeases};
 pub use storage_key::{split_storage_key, storage_key, token_and_key};
 pub(crate) use transaction::slot_token;
+pub use unreplicated::UnreplicatedWrite;
 pub use update::{Coordinated, Transactions};
 
 use crate::config::Limits;
@@ -49,7 +54,7 @@ use actors::Actors;
 use ahead::Ahead;
 use annulus_redis::store::ObjectBounds;
 use bytes::Bytes;
-use dynamo::hlc::{Clock, Hlc, Span};
+use dynamo::hlc::{Clock, Hlc};
 use dynamo::object::{CodecError, Object};
 use dynamo::reconcile::leaf;
 use dynamo::ring::{LEVEL_FIRST, LEVEL_NOTES};
@@ -63,9 +68,13 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 use storage_key::with_storage_key;
 use transaction::Records;
+use unreplicated::Unreplicated;
 
-/// Reads the wall clock, in milliseconds since 1970.
-pub type WallClock = Arc<dyn Fn() -> u64 + Send + Sync>;
+/// Reads the wall clock: the time since 1970.
+pub type WallClock = Arc<dyn Fn() -> Duration + Send + Sync>;
+
+/// By how much the lifetime of a plain write exceeds the timeout of a request.
+const WRITE_LIFETIME_MARGIN: Duration = Duration::from_secs(1);
 
 /// Where nothing is known of the key, the place does not matter: the dot is of a new birth.
 const ANYWHERE: Token = Token(0);
@@ -81,6 +90,7 @@ pub struct Replica {
     pub changes: Changes,
     /// Leases by which this node, or others, read keys without a quorum.
     pub read_leases: ReadLeases,
+    unreplicated: Unreplicated,
     records: Records,
     ring: Arc<RingState>,
     actors: Actors,
@@ -91,6 +101,7 @@ pub struct Replica {
     clock: Mutex<Clock>,
     ahead: Ahead,
     wall: WallClock,
+    write_lifetime_ms: u64,
     siblings_max: usize,
     siblings_refused: AtomicU64,
     bounds: ObjectBounds,
@@ -120,7 +131,7 @@ pub enum ReplicaError {
         "a transaction that writes the key is not decided; it will be when a majority of the holders can be reached"
     )]
     Undecided,
-    /// The write would get this timestamp, which it may not get. Nothing was stored.
+    /// The timestamp of the write is refused; one just after this would be accepted. Nothing was stored.
     #[error("the write is overdue")]
     Overdue(Hlc),
     /// Transactions have written the key, so another one has to write it. Nothing was stored.
@@ -194,7 +205,7 @@ impl Replica {
         let flushed = Flushed::open(engine.as_ref())?;
         let (counters, leaves) = match kept::take(engine.as_ref())? {
             Some(kept) => {
-                kept.0.all_are_since(flushed.of_first(), Hlc::from_wall(wall()));
+                kept.0.all_are_since(flushed.of_first(), Hlc::from_wall(millis(wall())));
                 kept
             }
             None => {
@@ -215,6 +226,7 @@ impl Replica {
             lines: Lines::default(),
             changes: Changes::default(),
             read_leases: ReadLeases::default(),
+            unreplicated: Unreplicated::default(),
             records: Records::open(objects(overlays.slots))?,
             ring,
             counters,
@@ -224,6 +236,7 @@ impl Replica {
             clock: Mutex::new(clock),
             ahead: Ahead::default(),
             wall,
+            write_lifetime_ms: millis(limits.request_timeout + WRITE_LIFETIME_MARGIN),
             siblings_max: limits.siblings_max,
             siblings_refused: AtomicU64::new(0),
             bounds: ObjectBounds::of(limits),
@@ -339,7 +352,7 @@ impl Replica {
     /// The wall clock.
     #[must_use]
     pub fn now_ms(&self) -> u64 {
-        (self.wall)()
+        millis((self.wall)())
     }
 
     /// The object of a key, encoded, if the sender means the same lists: those in force
@@ -434,15 +447,8 @@ impl Replica {
     }
 }
 
-/// A timestamp of a clock within a span. Of one that stands still, the wall clock says zero.
-fn next_within(clock: &mut Clock, wall_ms: u64, newest: Option<Hlc>, mut span: Span) -> Result<Hlc, ReplicaError> {
-    if fault_injection::is("until-ignored") {
-        span.until = None;
-    }
-    if fault_injection::is("repeated-at-once") {
-        span.after = Hlc::default();
-    }
-    clock.next_within(wall_ms, newest, span).map_err(ReplicaError::Overdue)
+fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Whether the sender means the lists of the ring in force, whichever ring is the newer.

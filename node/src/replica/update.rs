@@ -1,12 +1,13 @@
 //! What is written here: another replica's object, which is merged, and a client's value, which replaces what it has seen. And what a
 //! transaction makes of a key, which is stored once that is decided.
 
-use super::{ANYWHERE, Replica, ReplicaError, Weight, next_within, storage_key};
+use super::{ANYWHERE, Replica, ReplicaError, Weight, storage_key};
 use crate::fault_injection;
 use crate::storage::{Purpose, Submitted};
 use annulus_redis::store::{Causality, Write};
 use bytes::Bytes;
-use dynamo::hlc::{Clock, Hlc, Span};
+use dynamo::dating::Dating;
+use dynamo::hlc::{Clock, Hlc};
 use dynamo::object::{Actor, By, Change, CodecError, Object, Outcome, Payload, Value};
 use dynamo::token::Token;
 use std::sync::atomic::Ordering;
@@ -143,7 +144,7 @@ impl Replica {
     /// Coordinates a client's write as a replica: discards what it replaces, gives it a dot, queues the result. The [`Submitted`]
     /// resolves when this node's own copy is durable.
     ///
-    /// `span`: which timestamps it may get.
+    /// If the write is superseded, the object is stored again unchanged: a quorum must have that before the write is acknowledged.
     ///
     /// # Errors
     /// [`ReplicaError`]; nothing was stored.
@@ -154,7 +155,7 @@ impl Replica {
         write: &Write,
         placement_epoch: u64,
         transactions: Transactions,
-        span: Span,
+        dating: Dating,
     ) -> Result<(Coordinated, Submitted), ReplicaError> {
         let purpose = if write.payload == Payload::Tombstone { Purpose::Deletion } else { Purpose::Data };
         let reservation = self.committer().reserve_for(purpose, write_bytes(key, write)).await?;
@@ -175,7 +176,7 @@ impl Replica {
                     return Err(ReplicaError::Undecided);
                 }
             }
-            let result = self.replace(token, key, before.as_ref(), undecided, write, span)?;
+            let result = self.replace(token, key, before.as_ref(), undecided, write, dating)?;
             let weight = before.as_ref().map(|object| Weight::of(key, object, current_len)).unwrap_or_default();
             self.counters.replace(token, weight, Weight::of(key, &result.object, result.encoded.len()));
             self.note_hidden(token.slot(), key, &result.object);
@@ -191,8 +192,13 @@ impl Replica {
     ///
     /// # Errors
     /// [`ReplicaError`].
-    pub fn coordinate_blind(&self, write: &Write, span: Span) -> Result<Coordinated, ReplicaError> {
-        self.replace(ANYWHERE, &[], None, None, write, span)
+    pub fn coordinate_blind(
+        &self,
+        key: &[u8],
+        write: &Write,
+        dating: Dating,
+    ) -> Result<Coordinated, ReplicaError> {
+        self.replace(ANYWHERE, key, None, None, write, dating)
     }
 
     /// An actor that has written nothing, for the transactions of one ballot. Plain writes of this node never continue it.
@@ -208,22 +214,34 @@ impl Replica {
         By { actor, timestamp, now_ms: self.now_ms(), level: self.level() }
     }
 
-    /// Carries out a change as a transaction, by a [stopped clock](Replica::stopped_clock), unless the object would get too large. Nothing is
-    /// stored.
+    /// Executes a change as a transaction, by a [stopped clock](Replica::stopped_clock), unless the object would get too large. Nothing is
+    /// stored. The result is backdated as far as `earliest`.
     ///
     /// # Errors
     /// [`ReplicaError::Overdue`].
     pub fn change_in_transaction(
         &self,
-        before: &Object,
+        (key, before): (&[u8], &Object),
         change: &Change,
         actor: Actor,
         clock: &mut Clock,
-        span: Span,
+        dating: Dating,
+        earliest: Option<Hlc>,
     ) -> Result<(Option<Object>, Outcome), ReplicaError> {
-        let timestamp = next_within(clock, 0, before.max_timestamp(), span)?;
-        let by = By { actor, timestamp, now_ms: self.now_ms(), level: self.level() };
-        let (object, outcome) = before.change(change, by);
+        let now_ms = self.now_ms();
+        let Some(dated) = self.date_change(key, before, clock, dating)? else {
+            let existed = before.visible(now_ms).is_some();
+            return Ok((None, Outcome::Replaced { done: true, existed, before: None }));
+        };
+        // An actor counts its first event from the time of the change, which must never go back.
+        let timestamp = if dating.timestamp().is_some() { clock.next_after(0, dated) } else { dated };
+        let (object, outcome) = before.change(change, By { actor, timestamp, now_ms, level: self.level() });
+        // A plain write keeps its own timestamp.
+        let earliest = dating.timestamp().map(|_| dated).or(earliest);
+        let object = object.map(|object| match earliest {
+            Some(earliest) => object.backdated(actor, before, earliest),
+            None => object,
+        });
         Ok(match object.as_ref().map_or(Ok(()), |object| self.bounds.check(object)) {
             Ok(()) => (object, outcome),
             Err(refusal) => (None, Outcome::Refused(refusal)),
@@ -234,20 +252,23 @@ impl Replica {
         &self,
         token: Token,
         key: &[u8],
-        before: Option<&Object>,
+        stored: Option<&Object>,
         undecided: Option<Hlc>,
         write: &Write,
-        span: Span,
+        dating: Dating,
     ) -> Result<Coordinated, ReplicaError> {
-        let wall = self.now_ms();
-        let newest = before.and_then(Object::max_timestamp).max(undecided);
-        let timestamp = next_within(&mut self.clock.lock(), wall, newest, span)?;
-        self.ahead.note(timestamp, wall);
-        let value = Value { timestamp, expires_at_ms: write.expires_at_ms, payload: write.payload.clone() };
-        let actor = self.actors.of(token, before);
         let empty = Object::default();
-        let before = before.unwrap_or(&empty);
-        let existed = before.visible(wall).is_some() && !self.hides(key, before);
+        let before = stored.unwrap_or(&empty);
+        let existed = before.visible(self.now_ms()).is_some() && !self.hides(key, before);
+        let dated = self.date_write(key, before, undecided, dating)?;
+        let timestamp = dated.or(dating.timestamp()).unwrap_or_default();
+        // If a flush has superseded the write, there may be no object. Then the value is stored, and hidden.
+        if dated.is_none() && stored.is_some() {
+            return Ok(Coordinated { object: before.clone(), encoded: before.encode(), timestamp, existed });
+        }
+        self.observe(timestamp);
+        let value = Value { timestamp, expires_at_ms: write.expires_at_ms, payload: write.payload.clone() };
+        let actor = self.actors.of(token, stored);
         let object = match &write.causality {
             Causality::Overwrite => before.overwrite(actor, value),
             Causality::Context(context) => before.put(actor, context, value),

@@ -2,7 +2,7 @@
 
 use super::collect::{Collector, OwnedSlots, is_moving};
 use super::expiry::{Expiring, Expiry, Gone, Schedule, Upcoming};
-use super::for_peers::is_dead;
+use super::for_peers::{is_dead, is_removable};
 use super::pages::{Kept, Pages};
 use super::scan::{Budget, Scanned, SlotReader, units};
 use super::sweep::Sweep;
@@ -121,7 +121,7 @@ impl<'a> DueScanner<'a> {
                 replica.changes.note(&key);
                 gone.push(Gone { key: item.owned_key(), expired_at_ms: Some(at_ms) });
             }
-            match is_dead(&item.object, round.now_ms) {
+            match is_removable(replica, &item.object, round.now_ms) {
                 true => removals.push(item.for_removal()),
                 false => removals.marked.insert(item.token.slot()),
             }

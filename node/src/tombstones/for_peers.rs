@@ -124,10 +124,21 @@ pub(super) fn is_dead(object: &Object, now_ms: u64) -> bool {
     is_past && !object.is_empty() && !object.live_at(now_ms)
 }
 
-/// The same of an object as it is stored, or whether nobody is shown it any more.
+/// Whether an object is dead, and older than the lifetime of a write. Until then a repeated write or a backdated transaction could get an
+/// earlier timestamp: see `dynamo::dating`.
+pub(super) fn is_removable(replica: &Replica, object: &Object, now_ms: u64) -> bool {
+    is_dead(object, now_ms) && age(object, now_ms) > replica.write_lifetime()
+}
+
+/// The time since an object was last written.
+pub(super) fn age(object: &Object, now_ms: u64) -> Duration {
+    Duration::from_millis(now_ms.saturating_sub(object.max_timestamp().map_or(0, Hlc::millis)))
+}
+
+/// Whether a stored object is removable, or hidden by a flush.
 fn is_stored_dead(replica: &Replica, key: &[u8], encoded: &Bytes) -> bool {
     let object = Object::decode(encoded.clone());
-    object.is_ok_and(|object| replica.hides(key, &object) || is_dead(&object, replica.now_ms()))
+    object.is_ok_and(|object| replica.hides(key, &object) || is_removable(replica, &object, replica.now_ms()))
 }
 
 /// Returns when what was under way at the call has ended, and peers have begun what they were sent until then.

@@ -5,7 +5,7 @@
 
 use super::collect::{Collector, is_moving};
 use super::expiry::{EVENT_AGE_MAX_MS, Expiry, Gone};
-use super::for_peers::{OBJECTS_MAX, is_dead};
+use super::for_peers::{self, OBJECTS_MAX, is_dead};
 use super::lead::{CollectError, object_bytes};
 use super::pages::Pages;
 use super::scan::{Budget, Scanned, SlotReader, SlotSet, units};
@@ -99,6 +99,8 @@ pub(super) struct Remover<'a> {
     started_ms: u64,
     /// For each slot, the time until which deletions have had their events.
     deletions_announced_ms: BTreeMap<u16, u64>,
+    /// Slots with dead objects that were too young to be removed, and when to scan them again.
+    postponed: BTreeMap<u16, Instant>,
 }
 
 /// Objects that are removed together.
@@ -151,6 +153,7 @@ impl<'a> Remover<'a> {
             wave_objects: 4 * OBJECTS_MAX,
             started_ms,
             deletions_announced_ms: BTreeMap::new(),
+            postponed: BTreeMap::new(),
         }
     }
 
@@ -184,7 +187,9 @@ impl<'a> Remover<'a> {
             removals.retry_later(object);
         }
         self.queued.retain(|key, _| is_removable(slot(key)));
-        let mut slots = self.slots_to_scan(installed, is_removable);
+        let (mut slots, now) = (self.slots_to_scan(installed, is_removable), Instant::now());
+        self.postponed.retain(|&slot, until| *until > now && is_removable(slot));
+        slots.retain(|slot| !self.postponed.contains_key(slot));
         for object in self.queued.values().cloned().collect::<Vec<_>>() {
             self.add(installed, object, 0).await?;
         }
@@ -262,10 +267,15 @@ impl<'a> Remover<'a> {
                     Some(_) => {}
                     // A duplicate would be refused, and cause another scan.
                     None if self.queued.get(&item.key).is_some_and(|queued| *queued == item.for_removal()) => {}
-                    None if is_flushed || is_dead(&item.object, now_ms) => {
+                    None if is_flushed || for_peers::is_removable(replica, &item.object, now_ms) => {
                         self.add(installed, item.for_removal(), units(item.bytes())).await?;
                     }
-                    None => removals.marked.insert(slot),
+                    None => {
+                        removals.marked.insert(slot);
+                        let left = replica.write_lifetime().saturating_sub(for_peers::age(&item.object, now_ms));
+                        let until = Instant::now() + left;
+                        self.postponed.entry(slot).and_modify(|first| *first = until.min(*first)).or_insert(until);
+                    }
                 }
             }
         }

@@ -35,7 +35,7 @@ async fn only_requests_about_changed_lists_wait_for_the_ring_of_their_sender() {
     sender.send(Frame { epoch: newer.epoch, requests, ..Frame::default() }).await;
     let nothing = |id| {
         let objects = vec![found::Object::default()];
-        vec![Reply { id, result: Some(reply::Result::Found(Found { objects })) }]
+        vec![Reply { id, result: Some(reply::Result::Found(Found { objects, readers: Vec::new() })) }]
     };
     assert_eq!(
         tokio::time::timeout(PATIENCE, sender.replies()).await.unwrap(),

@@ -167,7 +167,9 @@ impl Cluster {
         });
         let resources = Resources::open(self.engines[node].clone(), &limits, tls).unwrap();
         let ahead_ms = self.ahead_ms.clone();
-        let wall = Arc::new(move || wall_ms() + ahead_ms.load(Ordering::Relaxed));
+        let wall = Arc::new(move || {
+            UNIX_EPOCH.elapsed().unwrap() + Duration::from_millis(ahead_ms.load(Ordering::Relaxed))
+        });
         let resources = Resources { wall, ..resources };
         let ring = self.view.ring();
         let identity =

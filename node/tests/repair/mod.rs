@@ -13,6 +13,7 @@ mod costs;
 mod events;
 mod exact;
 mod flushed;
+mod guarantees;
 mod hinted;
 mod large;
 mod leaving;

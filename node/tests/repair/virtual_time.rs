@@ -59,6 +59,8 @@ pub struct Network {
     /// The number of transmissions: one for each frame, if there are few.
     pub messages: AtomicU64,
     pub bytes: AtomicU64,
+    /// Links, each from one node to another, on which messages are held back.
+    pub cut: watch::Sender<Vec<[usize; 2]>>,
 }
 
 impl VirtualRing {
@@ -179,8 +181,8 @@ impl VirtualRing {
         });
         let (began, stopped_clock) = (self.began, self.stopped_clock.clone());
         let wall = Arc::new(move || match *stopped_clock.lock().unwrap() {
-            Some((stopped, at_ms)) if stopped == node => at_ms,
-            _ => wall_ms(began),
+            Some((stopped, at_ms)) if stopped == node => Duration::from_millis(at_ms),
+            _ => Duration::from_millis(wall_ms(began)),
         });
         let actor_ids = ActorIds::open(engine.clone(), rand::random()).unwrap();
         Resources { engine, committer, overlays, actor_ids, wall, tls: None }
@@ -195,7 +197,7 @@ impl VirtualRing {
                 let (own, near) = duplex(PIPE_BYTES);
                 let ((from_near, to_near), (from_far, to_far)) = (split(near), split(far));
                 tokio::spawn(relay(from_near, to_far, [node, other], isolated.clone(), network.clone()));
-                tokio::spawn(relay(from_far, to_near, [node, other], isolated.clone(), network.clone()));
+                tokio::spawn(relay(from_far, to_near, [other, node], isolated.clone(), network.clone()));
                 BoxedIo::new(own)
             });
             Box::pin(std::future::ready(connected))
@@ -233,6 +235,7 @@ async fn relay(
         if let latency_ms @ 1.. = network.latency_ms.load(Relaxed) {
             sleep(Duration::from_millis(latency_ms)).await;
         }
+        let _ = network.cut.subscribe().wait_for(|cut| !cut.contains(&ends)).await.is_ok();
         let is_open = isolated.wait_for(|node| node.is_none_or(|node| !ends.contains(&node))).await.is_ok();
         if bytes == 0 || !is_open {
             return to.shutdown().await;

@@ -3,15 +3,13 @@
 use super::collection::Collection;
 use super::each_key::read_each;
 use super::scan;
-use super::store::{OPERATIONS_MAX, Store, kind_name};
+use super::store::{Store, kind_name};
 use crate::catalogue::help;
 use crate::database::Database;
 use crate::protocol::error::{CommandError, shown};
 use crate::protocol::parse::integer;
 use crate::protocol::reply::Reply;
-use crate::store::RequestError;
 use bytes::Bytes;
-use futures::stream::{self, StreamExt};
 use std::collections::HashSet;
 
 /// `DEL key [key …]`: each deleted for itself. When one fails, others may have been deleted.
@@ -27,14 +25,12 @@ pub(crate) async fn delete(store: &Store<'_>, keys: &[Bytes]) -> Result<Reply, C
 
 /// The same. Returns those that were there, and the first error.
 pub(crate) async fn delete_each(store: &Store<'_>, keys: &[Bytes]) -> (HashSet<Bytes>, Result<(), CommandError>) {
-    let keys: HashSet<Bytes> = keys.iter().cloned().collect();
-    let delete = async |key: Bytes| store.delete(key.clone()).await.map(|written| written.existed.then_some(key));
-    let deletes = stream::iter(keys).map(delete).buffer_unordered(OPERATIONS_MAX);
-    let results: Vec<Result<Option<Bytes>, RequestError>> = deletes.collect().await;
+    let keys: Vec<Bytes> = keys.iter().cloned().collect::<HashSet<_>>().into_iter().collect();
+    let results = store.overwrite_all(keys.clone().into_iter().map(|key| (key, None)), None).await;
     let (mut deleted, mut outcome) = (HashSet::new(), Ok(()));
-    for result in results {
+    for (key, result) in keys.into_iter().zip(results) {
         match result {
-            Ok(key) => deleted.extend(key),
+            Ok(written) => deleted.extend(written.existed.then_some(key)),
             Err(error) => outcome = outcome.and(Err(error.into())),
         }
     }

@@ -51,12 +51,12 @@ pub(crate) async fn write_each(store: &Store<'_>, pairs: &[Bytes], expiry: Expir
     // The last value of a key that is named twice wins, whichever write would end first.
     let pairs: HashMap<Bytes, Bytes> =
         pairs.chunks_exact(2).map(|pair| (pair[0].clone(), pair[1].clone())).collect();
-    let write = async |(key, value): (Bytes, Bytes)| match expiry {
-        Expiry::At(expires_at_ms) => {
-            store.overwrite(key, value, expires_at_ms).await.map(drop).map_err(CommandError::from)
-        }
-        Expiry::Keep => replace(store, &key, value).await,
-    };
+    if let Expiry::At(expires_at_ms) = expiry {
+        let values = pairs.into_iter().map(|(key, value)| (key, Some(value)));
+        let results = store.overwrite_all(values, expires_at_ms).await;
+        return Ok(results.into_iter().try_for_each(|result| result.map(drop))?);
+    }
+    let write = async |(key, value): (Bytes, Bytes)| replace(store, &key, value).await;
     let results: Vec<Result<(), CommandError>> =
         stream::iter(pairs).map(write).buffer_unordered(OPERATIONS_MAX).collect().await;
     results.into_iter().collect()

@@ -16,8 +16,7 @@ use dynamo::ring::LEVEL_FIRST;
 use std::net::IpAddr;
 use std::ops::Deref;
 
-/// Most operations of one command on the store at once.
-pub(crate) const OPERATIONS_MAX: usize = 256;
+pub(crate) use crate::store::OPERATIONS_MAX;
 
 /// How often a change is tried that is read, computed and written if nothing else was written meanwhile.
 pub(crate) const ATTEMPTS_MAX: usize = 32;
@@ -147,6 +146,20 @@ impl<'a> Store<'a> {
     ) -> Result<Written, RequestError> {
         let write = Write { payload: Payload::Bytes(value), expires_at_ms, causality: Causality::Overwrite };
         self.inner.put(self.stored(key), write, self.scope.consistency).await
+    }
+
+    /// Writes strings to different keys, or deletes those without one. The outcomes are in the same order.
+    pub(crate) async fn overwrite_all(
+        &self,
+        values: impl IntoIterator<Item = (Bytes, Option<Bytes>)>,
+        expires_at_ms: Option<u64>,
+    ) -> Vec<Result<Written, RequestError>> {
+        let write = |(key, value): (Bytes, Option<Bytes>)| {
+            let payload = value.map(stored_string).map_or(Payload::Tombstone, Payload::Bytes);
+            (self.stored(&key), Write { payload, expires_at_ms, causality: Causality::Overwrite })
+        };
+        let writes = values.into_iter().map(write).collect();
+        self.inner.put_all(writes, self.scope.consistency).await
     }
 
     /// Deletes whatever the coordinating replica has.

@@ -98,7 +98,7 @@ impl Programs for Runner {
         }
         if let Some(transfer) = &program.transfer {
             let done = transfer::run(&store, transfer).unwrap_or_else(Reply::from);
-            return ended(store.leave(), vec![done.encoded(protocol)], &program);
+            return ended(store.leave(), vec![done.encoded(protocol)], &program, snapshot);
         }
         let user = user_of(&program.user);
         let bytes_max = self.limits.connection_reply_bytes_max;
@@ -123,12 +123,12 @@ impl Programs for Runner {
             }
             replies.push(reply.encoded(protocol));
         }
-        ended(store.leave(), replies, &program)
+        ended(store.leave(), replies, &program, snapshot)
     }
 }
 
 /// What came of a program, or of a step of a transfer.
-fn ended(effects: ProgramEffects, replies: Vec<Bytes>, program: &Program) -> Ran {
+fn ended(effects: ProgramEffects, replies: Vec<Bytes>, program: &Program, snapshot: &Snapshot) -> Ran {
     match effects {
         ProgramEffects { elsewhere, unlisted, .. } if !(elsewhere.is_empty() && unlisted.is_empty()) => {
             nothing(&Answer { elsewhere, unlisted, ..Answer::default() })
@@ -138,6 +138,7 @@ fn ended(effects: ProgramEffects, replies: Vec<Bytes>, program: &Program) -> Ran
         ProgramEffects { mut writes, published, events, .. } => {
             // What a step is given of another slot is deleted there by the next one.
             writes.retain(|(key, _)| program.transfer.as_ref().is_none_or(|transfer| transfer.writes_to(key)));
+            let writes = snapshot.backdated(writes);
             let mut answer = Answer { replies, published, events, ..Answer::default() };
             if !program.placed.is_empty() && !program.watched.is_empty() {
                 answer.placed = writes.iter().filter_map(|(key, object)| Dated::of(key, object)).collect();

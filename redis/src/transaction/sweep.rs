@@ -57,7 +57,7 @@ pub(super) fn run(pages: &[Bytes], snapshot: &Snapshot) -> Ran {
     }
     let live = pages.iter().zip(&objects).filter(|(_, page)| page.live_at(now_ms));
     writes.extend(live.map(|(page, object)| (page.clone(), deleted(object))));
-    done(writes)
+    done(snapshot.backdated(writes))
 }
 
 /// Each write is later than the one before.

@@ -60,7 +60,7 @@ pub async fn run(shared: Arc<Shared>, slot: usize) -> turmoil::Result {
     };
     let wall = {
         let shared = shared.clone();
-        Arc::new(move || shared.wall_ms(slot))
+        Arc::new(move || Duration::from_millis(shared.wall_ms(slot)))
     };
     let resources = Resources { engine, committer, overlays, actor_ids, wall, tls: None };
     let identity = Identity { cluster: shared.cluster, incarnation: volume.incarnation, name: name(slot) };

@@ -13,7 +13,8 @@ use crate::fault_injection;
 use crate::replica::{Replica, ReplicaError};
 use annulus_redis::store::{Objects, Ran, RequestError, Snapshot, WRITTEN_BYTES_MAX, held_too_much};
 use bytes::Bytes;
-use dynamo::hlc::{Clock, Hlc, Span};
+use dynamo::dating::Dating;
+use dynamo::hlc::{Clock, Hlc};
 use dynamo::object::{Actor, Change, Object};
 use dynamo::token::slot;
 use dynamo::transaction::Item;
@@ -182,7 +183,7 @@ impl Coordinator {
             }
             let ran = match &request.transaction.body {
                 Body::Change(change) => {
-                    match self.run_change(run, &keys[0], change, leader.actor(), request.transaction.span) {
+                    match self.run_change(run, &keys[0], change, leader.actor(), request.transaction.dating) {
                         Ok(ran) => ran,
                         Err(error) => return Ok(Err(error.into())),
                     }
@@ -231,10 +232,18 @@ impl Coordinator {
         key: &Bytes,
         change: &Change,
         actor: Actor,
-        span: Span,
+        dating: Dating,
     ) -> Result<Ran, ReplicaError> {
         let before = run.copies.get(key).unwrap_or_default();
-        let changed = self.parts.replica.change_in_transaction(&before, change, actor, &mut run.clock, span);
+        let earliest = run.copies.earliest_timestamp(key);
+        let changed = self.parts.replica.change_in_transaction(
+            (key, &before),
+            change,
+            actor,
+            &mut run.clock,
+            dating,
+            earliest,
+        );
         let (after, outcome) = changed?;
         let writes = after.map(|after| (key.clone(), after)).into_iter().collect();
         Ok(Ran::Done { reply: outcome.encode(), writes })

@@ -27,11 +27,14 @@ pub(super) struct Copies {
     page_bytes: AtomicUsize,
     /// The databases of other keys whose flush times were used, such as the source of a transfer.
     other_databases: Mutex<BTreeSet<Database>>,
+    /// The time before anything was read.
+    began: Hlc,
 }
 
 impl Copies {
     pub(super) fn new(replica: Arc<Replica>) -> Self {
         Self {
+            began: replica.now(),
             replica,
             objects: Mutex::default(),
             page_bytes: AtomicUsize::new(0),
@@ -92,6 +95,10 @@ impl Objects for Copies {
         self.other_databases.lock().insert(Database::of(key));
         self.replica.is_flushed(key, written) && !fault_injection::is("taken-outlives-flush")
     }
+
+    fn earliest_timestamp(&self, key: &Bytes) -> Option<Hlc> {
+        self.replica.earliest_timestamp(key, self.began)
+    }
 }
 
 /// Whether a key is that of a page which is as good as any other copy, if it is the one that its collection names.
@@ -125,7 +132,7 @@ mod tests {
             committer,
             overlays: Overlays { data, hints, slots },
             ring: Arc::new(ring.unwrap()),
-            wall: Arc::new(|| 1000),
+            wall: Arc::new(|| Duration::from_secs(1)),
         };
         Arc::new(Replica::open(parts, &limits).unwrap())
     }

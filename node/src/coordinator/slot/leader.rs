@@ -8,6 +8,7 @@ use super::holders::SlotPlacement;
 use super::unavailable;
 use crate::coordinator::Coordinator;
 use crate::coordinator::attempt::BallotError;
+use crate::coordinator::replicate::Replication;
 use crate::fault_injection;
 use crate::replica::ReplicaError;
 use bytes::Bytes;
@@ -102,18 +103,25 @@ impl<'a> Leader<'a> {
         replicas.map(usize::from).filter(|&replicas| lists.iter().any(|list| replicas > list.least))
     }
 
-    /// Reads keys from a quorum.
+    /// Reads keys from a quorum. A plain write among them that only one replica may have is written back first: a transaction that
+    /// writes nothing would otherwise show a value that later reads miss.
     pub(super) async fn read(&mut self, keys: BTreeSet<Bytes>) -> Result<Vec<(Bytes, Object)>, BallotError> {
         if keys.is_empty() {
             return Ok(Vec::new());
         }
-        let replica = &self.coordinator.parts.replica;
-        let known = keys.iter().map(|key| replica.own_copy(key)).collect::<Result<Vec<_>, _>>();
-        self.proposer.read(known?);
-        match self.ask().await? {
-            Step::Read(objects) => Ok(objects),
-            _ => Err(unexpected_step()),
+        let (replica, installed) = (&self.coordinator.parts.replica, &self.placement.installed);
+        let known = keys.iter().map(|key| replica.own_copy(key)).collect::<Result<Vec<_>, _>>()?;
+        self.proposer.read(known);
+        let Step::Read(objects) = self.ask().await? else { return Err(unexpected_step()) };
+        let differing = self.proposer.differing().iter().map(|&at| &objects[at]);
+        let write_backs: Vec<_> = differing
+            .filter(|(_, object)| object.shows_plain_write())
+            .map(|(key, object)| Replication::write_back(self.coordinator, installed, key, object.encode()))
+            .collect();
+        for write_back in write_backs {
+            write_back.wait_for_write_back().await?;
         }
+        Ok(objects)
     }
 
     /// Proposes a batch, and applies it once a quorum has accepted it. `own_hashes`: hashes of the keys that it was computed from, if those are

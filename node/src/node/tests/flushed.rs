@@ -33,7 +33,7 @@ async fn among_peers_with(written: Hlc) -> Holder {
             Some(Operation::AnnounceFlush(_) | Operation::Flush(_)) => reply::Result::Now(ahead_by(AHEAD_MS).0),
             Some(Operation::Read(_)) => {
                 let object = with_value(&Object::default(), ballot_number(9).actor, written, "value").encode();
-                reply::Result::Found(Found { objects: vec![found::Object { at: 0, object }] })
+                reply::Result::Found(Found { objects: vec![found::Object { at: 0, object }], readers: Vec::new() })
             }
             _ => reply::Result::Stored(Stored::default()),
         };

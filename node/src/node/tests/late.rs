@@ -74,7 +74,7 @@ async fn speak(io: DuplexStream, node: u128, hello: Hello, answering: Answering)
 pub(super) fn answer(request: &Request, from: u128) -> reply::Result {
     let nothing = found::Object { at: 0, object: Bytes::new() };
     match &request.operation {
-        Some(Operation::Read(_)) => reply::Result::Found(Found { objects: vec![nothing] }),
+        Some(Operation::Read(_)) => reply::Result::Found(Found { objects: vec![nothing], readers: Vec::new() }),
         Some(Operation::Ballot(ballot)) => match Message::decode(ballot.message.clone()).unwrap() {
             Message::Prepare(_) if from == 3 => reply::Result::Failure(Failure::default()),
             Message::Prepare(_) => reply::Result::Ballot(Answer::Promised(None).encode()),
@@ -137,7 +137,8 @@ async fn ends_with_one_more(holder: &Holder, answers: &Semaphore) {
 #[tokio::test]
 async fn a_repair_is_under_way_until_it_is_answered() {
     let (holder, answers) = with_peers().await;
-    answers.add_permits(1);
+    // For the read, and for a majority to have the value.
+    answers.add_permits(2);
     let read = holder.coordinator.get(Bytes::from_static(b"key"), Consistency::default());
     assert_eq!(timeout(TIMEOUT, read).await.unwrap().unwrap().encode(), object(&["value"]));
     ends_with_one_more(&holder, &answers).await;

@@ -117,7 +117,8 @@ impl Holder {
         };
         let ring = moves::create(Uuid::nil(), HashKey([9; 16]), &wish).unwrap();
         let (engine, limits) = (Arc::new(HeldUp::default()), Limits::default());
-        let resources = Resources { wall: Arc::new(|| NOW_MS), ..resources(engine.clone(), &limits) };
+        let resources =
+            Resources { wall: Arc::new(|| Duration::from_millis(NOW_MS)), ..resources(engine.clone(), &limits) };
         let identity =
             Identity { cluster: Uuid::nil(), incarnation: Uuid::from_u128(1), name: String::from("node-1") };
         let stop = CancellationToken::new();
@@ -144,7 +145,13 @@ impl Holder {
 
     /// From now on the other two hold everything.
     async fn move_away(&self) {
+        self.move_away_at(self.view.ring().level).await;
+    }
+
+    /// The same, at a data level.
+    async fn move_away_at(&self, level: u32) {
         let mut ring = self.view.ring().clone();
+        ring.level = level;
         ring.epoch += 1;
         for placement in &mut ring.partitions {
             placement.preference = vec![MemberIndex(1), MemberIndex(2)];

@@ -42,7 +42,14 @@ async fn with_peers_of(hello: Hello, answering: Answering) -> Holder {
             Committer::inline(engine.clone(), limits, Duration::from_millis(1), move |changes, stored| {
                 callback.committed(changes, stored.is_ok());
             });
-        Resources { engine, committer, overlays, actor_ids, wall: Arc::new(|| super::NOW_MS), tls: None }
+        Resources {
+            engine,
+            committer,
+            overlays,
+            actor_ids,
+            wall: Arc::new(|| Duration::from_millis(super::NOW_MS)),
+            tls: None,
+        }
     };
     connected(Holder::start_with(peers(hello, answering), resources).await).await
 }
@@ -230,8 +237,8 @@ async fn what_others_alone_have_stored_of_a_write_is_not_missed() {
     let write = Write { payload, expires_at_ms: None, causality: Causality::Overwrite };
     let written = tokio::spawn(async move { coordinator.put(key.into(), write, Consistency::default()).await });
     until("its own commit fails", || holder.parts.replica.failed_commits() > 0).await;
-    // The others still have the same.
-    get_lease(&holder, key, &asked).await;
+    // The others still have the same. The key itself is not read by a lease while the write is in flight.
+    get_lease(&holder, format!("{{{key}}}neighbour").leak(), &asked).await;
     arrive.send(true).unwrap();
     written.await.unwrap().unwrap();
     assert!(!reads_alone(&holder, key, &asked).await, "only the others have what was answered");

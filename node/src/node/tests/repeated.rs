@@ -9,13 +9,14 @@ use annulus_redis::store::{Causality, Consistency, KeyValue, RequestError, Write
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::{Change, Context, Object, Payload};
+use dynamo::ring::LEVEL_SINGLE_TIMESTAMP;
 use parking_lot::Mutex;
 use std::sync::Arc;
 
 const WRITTEN: Hlc = Hlc(7);
 
 /// Has the holders of a key write a value, the first of whom does not say what came of it. Returns what they were asked for.
-async fn write(causality: Causality) -> (Result<Written, RequestError>, Vec<Coordinate>) {
+async fn write(causality: Causality, level: u32) -> (Result<Written, RequestError>, Vec<Coordinate>) {
     let asked = Arc::new(Mutex::new(Vec::new()));
     let noted = asked.clone();
     let answering: Answering = Arc::new(move |request: Request, _| {
@@ -29,7 +30,7 @@ async fn write(causality: Causality) -> (Result<Written, RequestError>, Vec<Coor
         Box::pin(async { answer })
     });
     let holder = with_peers_that(answering).await;
-    holder.move_away().await;
+    holder.move_away_at(level).await;
     let write = Write { payload: Payload::Bytes(Bytes::from_static(b"value")), expires_at_ms: None, causality };
     let written = holder.coordinator.put(Bytes::from_static(b"key"), write, Consistency::default());
     let written = tokio::time::timeout(TIMEOUT, written).await.unwrap();
@@ -38,8 +39,17 @@ async fn write(causality: Causality) -> (Result<Written, RequestError>, Vec<Coor
 }
 
 #[tokio::test]
-async fn the_next_node_gives_a_later_timestamp() {
-    let (written, asked) = write(Causality::Overwrite).await;
+async fn the_next_node_is_sent_the_same_timestamp() {
+    let (written, asked) = write(Causality::Overwrite, LEVEL_SINGLE_TIMESTAMP).await;
+    assert_eq!(written.unwrap().timestamp, WRITTEN);
+    let [first, second] = asked.as_slice() else { panic!("{asked:?}") };
+    assert!(Hlc(first.timestamp).millis() == NOW_MS && !first.is_final, "{first:?}");
+    assert!(second.timestamp == first.timestamp && second.is_final, "{second:?}");
+}
+
+#[tokio::test]
+async fn at_earlier_data_levels_the_next_node_gives_a_later_timestamp() {
+    let (written, asked) = write(Causality::Overwrite, LEVEL_SINGLE_TIMESTAMP - 1).await;
     assert_eq!(written.unwrap().timestamp, WRITTEN);
     let [first, second] = asked.as_slice() else { panic!("{asked:?}") };
     assert!(first.after == 0 && first.until > Hlc::from_wall(NOW_MS).0, "{first:?}");
@@ -49,7 +59,7 @@ async fn the_next_node_gives_a_later_timestamp() {
 /// Its second value would stand beside the first for good.
 #[tokio::test]
 async fn a_write_with_a_context_is_sent_once() {
-    let (written, asked) = write(Causality::Context(Context::default())).await;
+    let (written, asked) = write(Causality::Context(Context::default()), LEVEL_SINGLE_TIMESTAMP).await;
     assert!(matches!(written, Err(RequestError::Uncertain(_))), "{written:?}");
     assert_eq!(asked.len(), 1);
 }

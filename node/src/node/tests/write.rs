@@ -6,7 +6,8 @@ use crate::net;
 use crate::replica::Transactions;
 use annulus_redis::store::{Causality, Consistency, KeyValue, RequestError, Write, Written};
 use bytes::Bytes;
-use dynamo::hlc::{Hlc, Span};
+use dynamo::dating::Dating;
+use dynamo::hlc::Hlc;
 use dynamo::object::{Object, Payload};
 use dynamo::transaction::Message;
 use futures::FutureExt;
@@ -73,7 +74,7 @@ async fn it_stays_if_what_was_undecided_is_decided_later() {
     let written = holder
         .parts
         .replica
-        .coordinate(token, key.as_bytes(), &new_value(), epoch, Transactions::Ignored, Span::default())
+        .coordinate(token, key.as_bytes(), &new_value(), epoch, Transactions::Ignored, Dating::default())
         .await;
     written.unwrap().1.await.unwrap();
     assert!(is_stored(&holder.ask(ballot(key, &decided)).await));
@@ -89,7 +90,7 @@ async fn it_goes_on_beside_a_proposal_that_holds_nothing_of_the_key() {
     let written = holder
         .parts
         .replica
-        .coordinate(token, b"a", &new_value(), epoch, Transactions::Ignored, Span::default())
+        .coordinate(token, b"a", &new_value(), epoch, Transactions::Ignored, Dating::default())
         .await;
     written.unwrap().1.await.unwrap();
 }

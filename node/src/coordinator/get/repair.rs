@@ -1,0 +1,115 @@
+//! Merging the answers to a read, and read repair.
+//!
+//! A plain write that is in flight may be at only one replica. Once a read has returned it, later reads must not return the older value.
+//! So such a read waits until a majority has the write, and every node that reads the key by a lease (the write-back of Attiya, Bar-Noy
+//! and Dolev, "Sharing Memory Robustly in Message-Passing Systems", 1995). Other differences are repaired in the background.
+
+use super::{KeyRead, QuorumRead, decode, undecodable};
+use crate::coordinator::RequestError;
+use crate::coordinator::replicate::Replication;
+use crate::fault_injection;
+use annulus_proto::v1::{found, request::Operation};
+use bytes::Bytes;
+use dynamo::object::{CodecError, Object};
+use dynamo::preference::MemberIndex;
+use std::sync::Arc;
+
+/// The answers that make up a quorum.
+pub(super) struct Answers {
+    /// What each replica has that differs from this node's copies.
+    objects: Vec<(MemberIndex, Vec<found::Object>)>,
+    /// Whether they come from several replicas, and from no fallback. Otherwise the read promises no order.
+    is_strict: bool,
+    /// Whether a node that has not answered reads a key by a lease. It may lack what all the others have.
+    misses_reader: bool,
+}
+
+/// The result of reading one key.
+pub(super) struct Merged {
+    object: Result<Object, RequestError>,
+    write_back: Option<Arc<Replication>>,
+}
+
+impl Merged {
+    /// The object, once it may be shown.
+    pub(super) async fn shown(self) -> Result<Object, RequestError> {
+        if let Some(write_back) = self.write_back {
+            Box::pin(write_back.wait_for_write_back()).await?;
+        }
+        self.object
+    }
+}
+
+impl QuorumRead {
+    /// Takes what has been answered.
+    pub(super) fn answers(&self) -> Answers {
+        let mut state = self.state.lock();
+        let objects = std::mem::take(&mut state.answers);
+        let members = || objects.iter().filter_map(|(member, _)| self.installed.view.member(*member));
+        let misses_reader = state
+            .readers
+            .iter()
+            .any(|&reader| members().all(|member| member.incarnation.as_u64_pair().1 != reader));
+        let is_strict = self.keys[0].needed > 1 && !state.has_fallbacks;
+        Answers { objects, is_strict, misses_reader }
+    }
+
+    /// Merges the answers about one of the keys, and begins to repair the replicas.
+    pub(super) fn merge(&self, at: usize, answers: &Answers) -> Merged {
+        let key_read = &self.keys[at];
+        let (object, behind) = match self.compare(at, answers) {
+            Ok(compared) => compared,
+            Err(error) => return Merged { object: Err(undecodable(error)), write_back: None },
+        };
+        let mut write_back = None;
+        // A program that is not a member sends nothing: the removal of tombstones does not wait for it, so it could bring deleted keys back.
+        if (!behind.is_empty() || answers.misses_reader) && self.installed.me.is_some() {
+            let encoded = object.encode();
+            if answers.is_strict && object.shows_plain_write() && !fault_injection::is("read-without-write-back") {
+                write_back =
+                    Some(Replication::write_back(&self.coordinator, &self.installed, &key_read.key, encoded));
+            } else {
+                behind.into_iter().for_each(|member| self.repair(member, key_read, encoded.clone()));
+            }
+        }
+        Merged { object: Ok(self.coordinator.parts.replica.without_flushed(&key_read.key, object)), write_back }
+    }
+
+    /// The merged object, and the replicas that have less.
+    fn compare(&self, at: usize, answers: &Answers) -> Result<(Object, Vec<MemberIndex>), CodecError> {
+        let here = self.here.as_ref().map(|here| here[at].value.clone()).unwrap_or_default();
+        if answers.objects.iter().all(|(_, objects)| objects.is_empty()) {
+            return Ok((decode(here)?, Vec::new()));
+        }
+        let found = |(member, objects): &(MemberIndex, Vec<found::Object>)| {
+            let other = objects.iter().find(|found| found.at as usize == at);
+            (*member, other.map_or_else(|| here.clone(), |found| found.object.clone()))
+        };
+        let copies: Vec<(MemberIndex, Bytes)> = answers.objects.iter().map(found).collect();
+        let first = copies.first().map(|(_, object)| object.clone()).unwrap_or_default();
+        if copies.iter().all(|(_, object)| object.as_ptr() == first.as_ptr() || *object == first) {
+            return Ok((decode(first)?, Vec::new()));
+        }
+        let mut merged = Object::default();
+        for (_, object) in &copies {
+            merged = merged.merge(&decode(object.clone())?);
+        }
+        let encoded = merged.encode();
+        Ok((merged, copies.iter().filter(|(_, object)| *object != encoded).map(|(member, _)| *member).collect()))
+    }
+
+    fn repair(&self, member: MemberIndex, key_read: &KeyRead, merged: Bytes) {
+        let &KeyRead { ref key, token, placement_epoch, .. } = key_read;
+        let (key, operation) = (key.clone(), self.operation.clone());
+        if self.installed.me == Some(member) {
+            let replica = self.coordinator.parts.replica.clone();
+            tokio::spawn(async move {
+                let _ = replica.merge(token, &key, merged, placement_epoch).await;
+                drop(operation);
+            });
+        } else if let Some(peer) = self.coordinator.parts.peers.by_index(member) {
+            // Anti-entropy repairs those that cannot be reached.
+            let _ = peer.send(key, placement_epoch, Operation::Store(merged), |_| drop(operation));
+        }
+    }
+}

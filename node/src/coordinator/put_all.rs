@@ -1,0 +1,58 @@
+//! Plain writes of several keys by one command, such as `MSET`.
+//!
+//! Keys of one hash slot share a timestamp, so that racing commands win or lose on all of them. That timestamp cannot change after a
+//! refusal, as other keys may have been written with it. So it is taken from a read of the keys, and is final from the start.
+
+use super::timestamps::SharedTimestamp;
+use super::{Consistency, Coordinator, RequestError, Write, Written};
+use annulus_redis::store::OPERATIONS_MAX;
+use bytes::Bytes;
+use dynamo::token::slot;
+use futures::stream::{self, StreamExt};
+use tokio::sync::OnceCell;
+use tokio::time::{Instant, timeout};
+
+impl Coordinator {
+    /// Writes different keys. The outcomes are in the same order.
+    pub(super) async fn write_all(
+        &self,
+        writes: &[(Bytes, Write)],
+        options: Consistency,
+    ) -> Vec<Result<Written, RequestError>> {
+        let slots: Vec<u16> = writes.iter().map(|(key, _)| slot(key)).collect();
+        let mut sorted = slots.clone();
+        sorted.sort_unstable();
+        let is_shared = |at: &usize| {
+            let first = sorted.partition_point(|slot| *slot < slots[*at]);
+            sorted.get(first + 1) == Some(&slots[*at]) && self.parts.replica.dates_writes_once()
+        };
+        let (timestamp, is_shared) = (&OnceCell::new(), &is_shared);
+        let write = |at: usize| async move {
+            let keys = || (0..writes.len()).filter(is_shared).map(|at| writes[at].0.clone()).collect();
+            let shared = match is_shared(&at) {
+                // Boxed, so that other writes are no larger for it.
+                true => Some(*Box::pin(timestamp.get_or_init(|| self.timestamp_after(keys()))).await),
+                false => None,
+            };
+            (at, self.write(&writes[at].0, &writes[at].1, options, shared).await)
+        };
+        let mut written: Vec<_> =
+            stream::iter(0..writes.len()).map(write).buffer_unordered(OPERATIONS_MAX).collect().await;
+        written.sort_unstable_by_key(|(at, _)| *at);
+        written.into_iter().map(|(_, written)| written).collect()
+    }
+
+    /// A timestamp later than what a majority has of some keys. The clock alone decides for keys that cannot be read in time: writes stay
+    /// available.
+    async fn timestamp_after(&self, keys: Vec<Bytes>) -> SharedTimestamp {
+        let majority = self.parts.ring.look(|installed| installed.view.ring().quorums.n / 2 + 1);
+        let (options, mut newest) = (Consistency { read: majority, ..Consistency::default() }, None);
+        for keys in keys.chunks(OPERATIONS_MAX) {
+            let read = timeout(self.parts.limits.replica_timeout, self.read_all(keys.to_vec(), options));
+            let Ok(objects) = read.await else { break };
+            newest = objects.iter().flatten().map(|object| object.max_timestamp()).fold(newest, Ord::max);
+        }
+        let dated_at = Instant::now();
+        SharedTimestamp { timestamp: self.parts.replica.write_timestamp(newest.unwrap_or_default()), dated_at }
+    }
+}

@@ -1,0 +1,123 @@
+//! This node's clock, as it dates plain writes and transactions. `dynamo::dating` has the rules.
+
+use super::{Replica, ReplicaError};
+use crate::fault_injection;
+use annulus_redis::database::Database;
+use dynamo::dating::{Dating, Stored, Verdict};
+use dynamo::hlc::{Clock, Hlc, Span};
+use dynamo::object::Object;
+use dynamo::ring::LEVEL_SINGLE_TIMESTAMP;
+use std::time::Duration;
+
+/// A proposed timestamp may be so far behind this node's clock, in milliseconds. With an older one, the sender's clock may be behind a write
+/// that this replica has missed.
+pub const PROPOSAL_AGE_MAX_MS: u64 = 250;
+
+impl Replica {
+    /// Whether a plain write keeps one timestamp across its attempts, and transactions are backdated.
+    #[must_use]
+    pub fn dates_writes_once(&self) -> bool {
+        self.level() >= LEVEL_SINGLE_TIMESTAMP
+    }
+
+    /// How long after its timestamp a plain write may be stored and acknowledged.
+    #[must_use]
+    pub fn write_lifetime(&self) -> Duration {
+        Duration::from_millis(self.write_lifetime_ms)
+    }
+
+    /// A timestamp for a plain write, later than `after` and than this node's clock.
+    #[must_use]
+    pub fn write_timestamp(&self, after: Hlc) -> Hlc {
+        let wall = (self.wall)();
+        self.clock.lock().for_write(wall, after, self.member_number())
+    }
+
+    /// The same after a replica has refused a timestamp and named its latest. The replica's clock counts if this one is too far ahead of it.
+    #[must_use]
+    pub fn write_timestamp_near(&self, latest: Hlc) -> Hlc {
+        let own = self.write_timestamp(latest);
+        if own <= latest.plus_ms(Clock::DRIFT_MAX_MS / 2) {
+            own
+        } else {
+            latest.next_of_member(self.member_number())
+        }
+    }
+
+    /// The earliest timestamp that the result of a transaction may get. `None`: it is not backdated, since no plain write races with it.
+    ///
+    /// `began` is from before the transaction read anything, so that a flush during a pause of this node hides its result too.
+    #[must_use]
+    pub fn earliest_timestamp(&self, key: &[u8], began: Hlc) -> Option<Hlc> {
+        let is_backdated = self.dates_writes_once()
+            && Database::of(key).is_of_clients()
+            && !fault_injection::is("transactions-not-backdated");
+        is_backdated.then(|| began.minus_ms(self.write_lifetime_ms).max(self.flushed.of(key).next()))
+    }
+
+    /// The timestamp of a plain write that this node coordinates. `None`: the write is superseded.
+    ///
+    /// `undecided`: the newest timestamp in an undecided transaction on the key.
+    pub(super) fn date_write(
+        &self,
+        key: &[u8],
+        before: &Object,
+        undecided: Option<Hlc>,
+        dating: Dating,
+    ) -> Result<Option<Hlc>, ReplicaError> {
+        let mut stored = self.stored_timestamps(key, before);
+        if !matches!(dating, Dating::Final(_)) {
+            stored.newest = stored.newest.max(undecided.unwrap_or_default());
+        }
+        if dating == Dating::default() {
+            return Ok(Some(self.write_timestamp(stored.newest)));
+        }
+        let (wall_ms, now) = (self.now_ms(), self.now());
+        if matches!(dating, Dating::Proposed(timestamp) if timestamp.plus_ms(PROPOSAL_AGE_MAX_MS) < now) {
+            return Err(ReplicaError::Overdue(now.max(stored.newest)));
+        }
+        self.decide(dating, &mut self.clock.lock(), wall_ms, stored)
+    }
+
+    /// The timestamp of a change in a transaction, by a [stopped clock](Replica::stopped_clock). `None`: it is a plain write that is
+    /// superseded.
+    pub(super) fn date_change(
+        &self,
+        key: &[u8],
+        before: &Object,
+        clock: &mut Clock,
+        dating: Dating,
+    ) -> Result<Option<Hlc>, ReplicaError> {
+        self.decide(dating, clock, 0, self.stored_timestamps(key, before))
+    }
+
+    fn stored_timestamps(&self, key: &[u8], object: &Object) -> Stored {
+        let flushed = self.flushed.of(key);
+        let newest = object.max_timestamp().unwrap_or_default();
+        Stored { replaced: object.replaced_at().max(flushed), newest: newest.max(flushed) }
+    }
+
+    fn decide(
+        &self,
+        dating: Dating,
+        clock: &mut Clock,
+        wall_ms: u64,
+        stored: Stored,
+    ) -> Result<Option<Hlc>, ReplicaError> {
+        let dating = match dating {
+            Dating::Within(span) if fault_injection::is("until-ignored") => {
+                Dating::Within(Span { until: None, ..span })
+            }
+            dating => dating,
+        };
+        match dating.decide(clock, wall_ms, stored, self.write_lifetime_ms) {
+            Verdict::Store(timestamp) => Ok(Some(timestamp)),
+            Verdict::Superseded => Ok(None),
+            Verdict::Refuse(latest) => Err(ReplicaError::Overdue(latest)),
+        }
+    }
+
+    fn member_number(&self) -> u64 {
+        self.ring.look(|installed| installed.me).flatten().map_or(u64::MAX, |me| me.0.into())
+    }
+}
