@@ -11,10 +11,7 @@ import (
 // anomaly is a deviation from linearizability that a run can be told to tolerate. README.md defines each.
 type anomaly string
 
-const (
-	earlyRead anomaly = "early-read"
-	tornMGET  anomaly = "torn-mget"
-)
+const tornMGET anomaly = "torn-mget"
 
 // verdict is the result of checking one history.
 type verdict struct {
@@ -34,34 +31,21 @@ type checker struct {
 // check tries plain linearizability first, so that each use of a tolerated anomaly is counted.
 func (c checker) check(h history) verdict {
 	h = h.without(func(op operation) bool { return op.outcome == refused })
-	result := c.search(h, false)
-	if result == porcupine.Ok {
-		return verdict{result: result}
+	result := c.search(h)
+	whole := h.without(h.isTornByPendingMSET)
+	if result == porcupine.Ok || len(whole) == len(h) || !slices.Contains(c.tolerated, tornMGET) {
+		return verdict{result: result, culprit: h}
 	}
-	views, found := []history{h}, verdict{result: porcupine.Ok, culprit: h}
-	if whole := h.without(h.isTornByPendingMSET); len(whole) < len(h) && slices.Contains(c.tolerated, tornMGET) {
-		views = []history{whole, h.ofKey(0), h.ofKey(1)}
-		found.anomalies = append(found.anomalies, tornMGET)
-	}
-	for _, view := range views {
-		if len(views) > 1 {
-			result = c.search(view, false)
-		}
-		if result != porcupine.Ok && slices.Contains(c.tolerated, earlyRead) {
-			result = c.search(view, true)
-			if !slices.Contains(found.anomalies, earlyRead) {
-				found.anomalies, found.culprit = append(found.anomalies, earlyRead), view
-			}
-		}
-		if result != porcupine.Ok {
+	for _, view := range []history{whole, h.ofKey(0), h.ofKey(1)} {
+		if result := c.search(view); result != porcupine.Ok {
 			return verdict{result: result, culprit: view}
 		}
 	}
-	return found
+	return verdict{result: porcupine.Ok, anomalies: []anomaly{tornMGET}, culprit: h}
 }
 
-func (c checker) search(h history, allowsEarlyReads bool) porcupine.CheckResult {
-	return porcupine.CheckOperationsTimeout(model, steps(h, allowsEarlyReads), c.timeout)
+func (c checker) search(h history) porcupine.CheckResult {
+	return porcupine.CheckOperationsTimeout(model, steps(h), c.timeout)
 }
 
 // isTornByPendingMSET reports whether op is an MGET with two different values, one of which is from an MSET that had not been

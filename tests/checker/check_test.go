@@ -13,7 +13,7 @@ import (
 
 var (
 	strict  = checker{timeout: time.Minute}
-	lenient = checker{[]anomaly{earlyRead, tornMGET}, time.Minute}
+	lenient = checker{[]anomaly{tornMGET}, time.Minute}
 )
 
 // parse reads operations such as "1-4 SET 5 OK; 2-3 GET nil": call and return, command, argument if any, and reply.
@@ -71,8 +71,8 @@ var examples = []struct{ name, want, history string }{
 	{"duplicate append", violation, "1-2 RPUSH 5 ?; 3-4 LRANGE 5,5"},
 	{"reordered appends", violation, "1-2 RPUSH 5 1; 3-4 RPUSH 6 2; 5-6 LRANGE 6,5"},
 
-	{"pending SET is seen, then not", string(earlyRead), "1-2 SET 5 OK; 3-8 SET 6 OK; 4-5 GET 6; 6-7 GET 5; 9-10 GET 6"},
-	{"unknown DEL is seen, then not", string(earlyRead), "1-2 SET 5 OK; 3-4 DEL ?; 5-6 GET nil; 7-8 GET 5"},
+	{"pending SET is seen, then not", violation, "1-2 SET 5 OK; 3-8 SET 6 OK; 4-5 GET 6; 6-7 GET 5; 9-10 GET 6"},
+	{"unknown DEL is seen, then not", violation, "1-2 SET 5 OK; 3-4 DEL ?; 5-6 GET nil; 7-8 GET 5"},
 	{"old value after the acknowledgement", violation, "1-2 SET 5 OK; 3-6 SET 6 OK; 4-5 GET 6; 7-8 GET 5"},
 	{"pending INCR is seen, then not", violation, "1-2 INCR 1; 3-8 INCR 2; 4-5 GET 2; 6-7 GET 1"},
 	{"pending SET is read after it was overwritten", violation, "1-9 SET 100 OK; 2-3 INCR 101; 4-5 GET 100"},
@@ -111,7 +111,7 @@ func TestExamples(t *testing.T) {
 func TestExcerptOmitsUnrelatedOperations(t *testing.T) {
 	h := parse("1-2 INCR 1; 3-4 INCR 2; 5-6 GET 2; 7-8 INCR 3; 9-10 GET 3; 11-12 GET nil; 13-14 INCR 4")
 	want := append(history{{command: forget, call: -2, ret: -1}}, parse("9-10 GET 3; 11-12 GET nil")...)
-	if got := excerpt(h, false); !slices.Equal(got, want) {
+	if got := excerpt(h); !slices.Equal(got, want) {
 		t.Errorf("got\n%swant\n%s", got, want)
 	}
 }
@@ -150,7 +150,7 @@ func TestReductionsKeepLegalHistoriesLegal(t *testing.T) {
 			}
 		}
 		for _, reduced := range reductions {
-			if strict.search(reduced, false) != porcupine.Ok || strict.search(reduced, true) != porcupine.Ok {
+			if strict.search(reduced) != porcupine.Ok {
 				t.Fatalf("seed %d: an illegal reduction:\n%s", seed, reduced)
 			}
 		}
@@ -225,14 +225,5 @@ COMMIT
 `
 	if got := filter(table, []string{"11", "12"}, 0, 6); got != want {
 		t.Errorf("got\n%s", got)
-	}
-}
-
-func TestEarlyReadDoesNotRevealTheInitialValueOfAnExcerpt(t *testing.T) {
-	h := parse("1-2 SET 300 OK; 3-10 SET 700 OK; 4-9 INCR 301; 5-6 GET 700; 7-8 GET 301")
-	for _, view := range []history{h, h.since(3), h.since(5)} {
-		if strict.search(view, true) != porcupine.Ok {
-			t.Errorf("illegal:\n%s", view)
-		}
 	}
 }

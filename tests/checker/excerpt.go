@@ -12,9 +12,9 @@ import (
 const excerptTimeout = 200 * time.Millisecond
 
 // excerpt shortens an illegal history. Each reduction would keep a legal history legal, so the excerpt alone proves the violation.
-func excerpt(h history, allowsEarlyReads bool) history {
+func excerpt(h history) history {
 	reduce := func(shorter history) bool {
-		isIllegal := checker{timeout: excerptTimeout}.search(shorter, allowsEarlyReads) == porcupine.Illegal
+		isIllegal := checker{timeout: excerptTimeout}.search(shorter) == porcupine.Illegal
 		if isIllegal {
 			h = shorter
 		}

@@ -52,12 +52,12 @@ func parseFlags(arguments []string) (options, error) {
 	names := flags.String("scenarios", "redis,weak,annulus", "scenarios to run")
 	workloadNames := flags.String("workloads", "register,mixed,list,lock,pair", "workloads of the scenario annulus")
 	faultNames := flags.String("faults", "pause,kill,partition,scale", "faults of the scenario annulus")
-	anomalyNames := flags.String("tolerate", "early-read,torn-mget", "anomalies that are counted, but do not fail the run; may be empty")
+	anomalyNames := flags.String("tolerate", "torn-mget", "anomalies that are counted, but do not fail the run; may be empty")
 	_ = flags.Parse(arguments) // It exits after an error.
 
 	chosen, workloadError := choose(*workloadNames, workloads, func(w workload) string { return w.name })
 	faults, faultError := choose(*faultNames, firstFaults, func(f fault) string { return string(f) })
-	tolerated, anomalyError := choose(*anomalyNames, []anomaly{earlyRead, tornMGET}, func(a anomaly) string { return string(a) })
+	tolerated, anomalyError := choose(*anomalyNames, []anomaly{tornMGET}, func(a anomaly) string { return string(a) })
 	strict, lenient := checker{timeout: checkTimeout}, checker{tolerated, checkTimeout}
 	scenarios, scenarioError := choose(*names, []scenario{
 		{

@@ -108,10 +108,9 @@ func (r *report) addKey(k *key) {
 
 // save writes a history and its visualization, and prints an excerpt unless the finding is tolerated.
 func (r *report) save(k *key, finding string, v verdict) error {
-	allowsEarlyReads := v.result != porcupine.Ok && slices.Contains(r.checker.tolerated, earlyRead)
 	short, path := v.culprit, filepath.Join(r.directory, finding+"-"+k.name)
 	if finding != inconclusive {
-		short = excerpt(v.culprit, allowsEarlyReads).withSources(k.history)
+		short = excerpt(v.culprit).withSources(k.history)
 	}
 	text := fmt.Sprintf("%s: key %s (%s.txt)\n%s  faults:\n", finding, k.name, path, short)
 	for _, e := range r.faultsNear(short) {
@@ -124,7 +123,7 @@ func (r *report) save(k *key, finding string, v verdict) error {
 		fmt.Println(text)
 	}
 	text += fmt.Sprintf("  complete history:\n%s", k.history)
-	return errors.Join(os.WriteFile(path+".txt", []byte(text), 0o644), r.visualize(v.culprit, allowsEarlyReads, path+".html"))
+	return errors.Join(os.WriteFile(path+".txt", []byte(text), 0o644), r.visualize(v.culprit, path+".html"))
 }
 
 func (r *report) faultsNear(h history) []event {
@@ -134,8 +133,8 @@ func (r *report) faultsNear(h history) []event {
 	return slices.DeleteFunc(slices.Clone(r.timeline), func(e event) bool { return e.end < first-faultContext || e.start > last })
 }
 
-func (r *report) visualize(h history, allowsEarlyReads bool, path string) error {
-	_, info := porcupine.CheckOperationsVerbose(model, steps(h, allowsEarlyReads), r.checker.timeout)
+func (r *report) visualize(h history, path string) error {
+	_, info := porcupine.CheckOperationsVerbose(model, steps(h), r.checker.timeout)
 	var annotations []porcupine.Annotation
 	for _, e := range r.faultsNear(h) {
 		annotations = append(annotations, porcupine.Annotation{Tag: "faults", Start: int64(e.start), End: int64(e.end), Description: e.description})
@@ -161,12 +160,12 @@ func (r *report) total(finding string) int {
 }
 
 func (r *report) print(s scenario) {
-	const row = "%-9v %7v %8v %8v %8v %8v %11v %10v %13v %10v\n"
-	fmt.Printf(row, "workload", "keys", "reads", "writes", "unknown", "refused", earlyRead, tornMGET, inconclusive, violation)
+	const row = "%-9v %7v %8v %8v %8v %8v %10v %13v %10v\n"
+	fmt.Printf(row, "workload", "keys", "reads", "writes", "unknown", "refused", tornMGET, inconclusive, violation)
 	for _, w := range s.workloads {
 		t := r.tallies[w.name]
 		fmt.Printf(row, w.name, t.keys, t.reads, t.writes, t.unknown, t.refused,
-			t.findings[string(earlyRead)], t.findings[string(tornMGET)], t.findings[inconclusive], t.findings[violation])
+			t.findings[string(tornMGET)], t.findings[inconclusive], t.findings[violation])
 	}
 	fmt.Println("faults:", strings.TrimPrefix(fmt.Sprint(r.faults), "map"))
 }
