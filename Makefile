@@ -129,12 +129,14 @@ charts-check: ## The chart is clean, and its alerts fire when they should
 # How many seeds `make sim` runs, or the one to tell about: make sim SEED=37
 SEEDS ?= 500
 SEED ?=
+# A story to play with that seed: make sim SEED=1 STORY=stale-replica
+STORY ?=
 MINUTES ?= 10
 
 .PHONY: sim
 sim: ## Whole nodes in a deterministic simulation: SEEDS=500, or one to replay with SEED=37
 	$(BUILD) -q --bin annulus-sim
-	"$(CARGO_TARGET_DIR)/debug/annulus-sim" $(if $(SEED),one --talk --seed $(SEED),run --seeds $(SEEDS))
+	"$(CARGO_TARGET_DIR)/debug/annulus-sim" $(if $(SEED),one --talk --seed $(SEED) $(if $(STORY),--story $(STORY)),run --seeds $(SEEDS))
 
 .PHONY: sim-short
 sim-short: ## The first 50 of them

@@ -1,8 +1,8 @@
 //! What one holder alone has been given gets to the others without a client that reads it, and without a hint: by anti-entropy.
 
 use crate::check;
-use crate::client::HOST;
 use crate::host::{PEER_PORT, name};
+use crate::links::CLIENTS;
 use crate::shared::Shared;
 use crate::trace;
 use crate::wire;
@@ -61,7 +61,7 @@ async fn give(shared: &Arc<Shared>, slot: usize) -> std::io::Result<()> {
         knows_readers: true,
         operation: Some(Operation::Store(object.encode())),
     };
-    let mut stream = wire::connector(shared, HOST)(format!("{}:{PEER_PORT}", name(slot))).await?;
+    let mut stream = wire::connector(shared, CLIENTS)(format!("{}:{PEER_PORT}", name(slot))).await?;
     stream.write_all(b"annulus\x02").await?;
     for frame in [
         Frame { hello: Some(hello), ..Frame::default() },

@@ -9,8 +9,9 @@ use annulus_node::ring_state::RING_KEY;
 use annulus_node::storage::Space;
 use bytes::Bytes;
 use dynamo::hlc::{Clock, Hlc};
-use dynamo::object::{Dot, Object};
-use dynamo::ring::from_json;
+use dynamo::object::{Context, Dot, Object};
+use dynamo::preference::MemberIndex;
+use dynamo::ring::{Phase, RingView, from_json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -38,7 +39,7 @@ pub fn answered(shared: &Shared, op: &Op) {
 fn durable_when_acknowledged(shared: &Shared, op: &Op) {
     let w = usize::from(shared.scenario.quorums.w);
     let lost = shared.disks_lost.load(Ordering::Relaxed).saturating_sub(op.disks_lost) as usize;
-    let Some(copies) = copies_of(shared, op) else { return };
+    let Some(copies) = copies_of(shared, op, &shared.seen_by_disks(&op.key)) else { return };
     if copies + lost < w {
         let what = format!("{} is acknowledged and on {copies} disks, not on {w}", describe(op));
         shared.find("durable-when-acknowledged", what);
@@ -47,20 +48,51 @@ fn durable_when_acknowledged(shared: &Shared, op: &Op) {
 
 /// An acknowledged write stays on as many disks as it was acknowledged for, save for disks that were destroyed since.
 pub fn still_durable(shared: &Shared) {
-    let history = shared.history.lock().clone();
     let w = usize::from(shared.scenario.quorums.w);
     let destroyed = shared.disks_lost.load(Ordering::Relaxed);
-    for op in history.iter().filter(|op| op.acknowledged() && op.is_put()) {
-        let lost = destroyed.saturating_sub(op.disks_lost) as usize;
-        let copies = copies_of(shared, op).unwrap_or(w);
-        if copies + lost < w {
-            shared.find(
-                "stays-durable",
-                format!("{} was acknowledged and is on {copies} disks, not on {w}", describe(op)),
-            );
-            return;
+    for (key, writes) in acknowledged_puts(shared) {
+        let disks = shared.seen_by_disks(&key);
+        for op in writes {
+            let lost = destroyed.saturating_sub(op.disks_lost) as usize;
+            let copies = copies_of(shared, &op, &disks).unwrap_or(w);
+            if copies + lost < w {
+                let what = format!("{} was acknowledged and is on {copies} disks, not on {w}", describe(&op));
+                return shared.find("stays-durable", what);
+            }
         }
     }
+}
+
+/// Every read quorum of a list that serves reads has each acknowledged strict write on a disk. A retiring list still serves the
+/// coordinators that have an older ring.
+pub fn lists_hold_writes(shared: &Shared) {
+    let Some(view) = shared.view().filter(|_| shared.disks_lost.load(Ordering::Relaxed) == 0) else { return };
+    for (key, writes) in acknowledged_puts(shared) {
+        let Some(placement) = view.placement(view.partition(view.token(&key))) else { continue };
+        let retiring = placement.pending.iter().filter(|pending| pending.phase == Phase::Retiring);
+        for list in retiring.map(|pending| &pending.list).chain([&placement.preference]) {
+            let disks: Vec<Vec<Context>> = copies_in_list(shared, &view, list, &key)
+                .into_iter()
+                .filter_map(|(_, object)| Some(vec![Object::decode(object?).ok()?.context()]))
+                .collect();
+            let needed = list.len() + 1 - view.ring().quorums.of_list(list.len()).0;
+            for op in writes.iter().filter(|op| op.strict) {
+                if let Some(copies) = copies_of(shared, op, &disks).filter(|copies| *copies < needed) {
+                    let (op, epoch) = (describe(op), view.epoch());
+                    let what = format!("in epoch {epoch}, {op} is at {copies} of {list:?}, not at {needed}");
+                    return shared.find("lists-hold-writes", what);
+                }
+            }
+        }
+    }
+}
+
+fn acknowledged_puts(shared: &Shared) -> BTreeMap<Bytes, Vec<Op>> {
+    let mut by_key = BTreeMap::<Bytes, Vec<Op>>::new();
+    for op in shared.history.lock().iter().filter(|op| op.acknowledged() && op.is_put()) {
+        by_key.entry(op.key.clone()).or_default().push(op.clone());
+    }
+    by_key
 }
 
 /// No node's timestamps have run away because another node's clock has: all are near its own wall clock, or one that
@@ -87,12 +119,14 @@ pub fn ring_is_durable(shared: &Shared, slot: usize, incarnation: Uuid, epoch: u
     }
 }
 
-/// On how many disks a write is; `None` if that cannot be told.
-fn copies_of(shared: &Shared, op: &Op) -> Option<usize> {
+/// On how many of the disks a write is, given the contexts of their objects and hints of its key. `None`: that cannot be told.
+fn copies_of(shared: &Shared, op: &Op, disks: &[Vec<Context>]) -> Option<usize> {
+    let count = |has: &dyn Fn(&Context) -> bool| disks.iter().filter(|contexts| contexts.iter().any(has)).count();
     if !op.is_put() {
         let given = op.given.as_ref()?;
         let given = shared.oracle.lock().without_collected(&op.key, given);
-        return (!given.is_empty()).then(|| shared.copies_covering(&op.key, &given));
+        return (!given.is_empty())
+            .then(|| count(&|seen| given.iter().all(|(actor, counter)| seen.get(actor) >= counter)));
     }
     let dots = shared.oracle.lock().dots_of(op.id).to_vec();
     if dots.is_empty() && may_be_replaced_in_queue(op, shared.history.lock().iter()) {
@@ -101,11 +135,7 @@ fn copies_of(shared: &Shared, op: &Op) -> Option<usize> {
     if dots.iter().any(|dot| shared.oracle.lock().is_collected(&op.key, *dot)) {
         return None;
     }
-    let has = |object: &Object| {
-        let seen = object.context();
-        dots.iter().any(|dot| seen.covers(*dot))
-    };
-    Some(shared.copies(&op.key).iter().filter(|objects| objects.iter().any(has)).count())
+    Some(count(&|seen| dots.iter().any(|dot| seen.covers(*dot))))
 }
 
 /// Whether one of these may have taken the place of a write before any disk was given that. Only what replaced it was stored then.
@@ -129,15 +159,20 @@ fn nothing_invented(shared: &Shared, op: &Op, values: &[Option<crate::history::O
     }
 }
 
-/// r + w > n: a strict read sees every strict write that was acknowledged before it began, or what replaced it.
+/// r + w > n: a strict read sees every strict write that was acknowledged before it began, or what replaced it. While one
+/// node at most is faulty, so does every read, of every write.
 fn strict_read_sees_strict_writes(shared: &Shared, op: &Op) {
     let Outcome::Read { values, context: Some(seen) } = &op.outcome else { return };
-    if !op.strict {
+    let counts = |op: &Op| op.strict || shared.scenario.reads_are_fresh();
+    if !counts(op) {
         return;
     }
     let history = shared.history.lock();
     let before = history.iter().filter(|write| {
-        write.key == op.key && write.strict && write.acknowledged() && write.ended.is_some_and(|at| at <= op.began)
+        write.key == op.key
+            && counts(write)
+            && write.acknowledged()
+            && write.ended.is_some_and(|at| at <= op.began)
     });
     let oracle = shared.oracle.lock();
     for write in before {
@@ -173,16 +208,24 @@ pub fn objects_of_holders(shared: &Shared) -> BTreeMap<Bytes, Vec<(usize, Option
 #[must_use]
 pub fn copies_of_holders(shared: &Shared, key: &[u8]) -> Vec<(usize, Option<Bytes>)> {
     let Some(view) = shared.view() else { return Vec::new() };
+    let Some(placement) = view.placement(view.partition(view.token(key))) else { return Vec::new() };
+    copies_in_list(shared, &view, &placement.preference, key)
+}
+
+fn copies_in_list(
+    shared: &Shared,
+    view: &RingView,
+    list: &[MemberIndex],
+    key: &[u8],
+) -> Vec<(usize, Option<Bytes>)> {
     let slots = shared.slots.lock();
     let volume_of = |incarnation| {
         let has = |slot: &crate::shared::Slot| slot.volume.as_ref().is_some_and(|v| v.incarnation == incarnation);
         let slot = slots.iter().position(has)?;
         Some((slot, slots[slot].volume.clone()?))
     };
-    let token = view.token(key);
-    let storage_key = annulus_node::replica::storage_key(token, key);
-    let list = view.placement(view.partition(token)).map(|placement| placement.preference.clone());
-    let objects = list.unwrap_or_default().into_iter().filter_map(|member| {
+    let storage_key = annulus_node::replica::storage_key(view.token(key), key);
+    let objects = list.iter().filter_map(|&member| {
         let (slot, volume) = volume_of(view.member(member)?.incarnation)?;
         Some((slot, volume.disk.synced(Space::Data, &storage_key)))
     });

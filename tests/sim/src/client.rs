@@ -3,8 +3,9 @@
 use crate::check;
 use crate::history::{Kind, Op, OpId, Outcome};
 use crate::host::{GRPC_PORT, name};
+use crate::links::CLIENTS;
 use crate::oracle::{op_of_bytes, payload};
-use crate::resp::{Connections, PATIENCE, Reply};
+use crate::resp::{Connections, Reply};
 use crate::scenario::{pick, stream};
 use crate::shared::{Phase, Shared, Volume};
 use crate::trace;
@@ -22,8 +23,6 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tonic::transport::Channel;
 
-/// Number of the clients' host in the trace.
-pub const HOST: u64 = 200;
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// One client, with its connections.
@@ -51,10 +50,9 @@ impl Client {
     /// The client with this number.
     #[must_use]
     pub fn new(shared: &Arc<Shared>, number: u64) -> Self {
-        let connector = wire::connector(shared, HOST + number);
         Self {
-            resp: Connections::new(connector.clone()),
-            connector,
+            resp: Connections::new(shared),
+            connector: wire::connector(shared, CLIENTS),
             rng: stream(shared.scenario.seed, 100 + number),
             shared: shared.clone(),
             grpc: BTreeMap::new(),
@@ -89,12 +87,22 @@ impl Client {
         None
     }
 
+    /// Sends one strict request to a node.
+    pub async fn request(&mut self, slot: usize, kind: Kind, key: &Bytes, given: Option<Context>) -> Outcome {
+        let ask = Ask { slot, kind, key: key.clone(), given, strict: true, over_resp: false };
+        let id = self.begin(&ask);
+        let outcome = self.over_grpc(id, &ask, 0).await;
+        self.end(id, outcome.clone());
+        outcome
+    }
+
     /// Writes a new key by way of one node; returns the slot that coordinated the write and the timestamp given to it.
     pub async fn write_once(&mut self, key: &Bytes, slot: usize) -> Option<(usize, u64)> {
         let mut client = self.grpc_client(slot).await?;
         let request =
             PutRequest { key: key.clone(), value: Bytes::from_static(b"probe"), ..PutRequest::default() };
-        let answer = tokio::time::timeout(PATIENCE, client.put(request)).await.ok()?.ok()?;
+        let answer =
+            tokio::time::timeout(self.shared.scenario.client_timeout, client.put(request)).await.ok()?.ok()?;
         let answer = answer.into_inner();
         let (actor, _) = Context::decode(&answer.context).ok()?.iter().last()?;
         let slots = self.shared.slots.lock();
@@ -177,7 +185,7 @@ impl Client {
         let key = ask.key.clone();
         let context = ask.given.as_ref().map(Context::encode).unwrap_or_default();
         let filling = self.rng.random_range(0..64);
-        let answer = tokio::time::timeout(PATIENCE, async {
+        let answer = tokio::time::timeout(self.shared.scenario.client_timeout, async {
             match ask.kind {
                 Kind::Get => client.get(GetRequest { key, quorum }).await.map(|got| {
                     let got = got.into_inner();

@@ -111,11 +111,10 @@ impl Disk {
         all.filter(|(stored, _)| stored.get(prefix_bytes..) == Some(key)).map(|(_, value)| value.clone()).collect()
     }
 
-    /// All of a keyspace that would be there after a power loss.
+    /// The number of keys of a keyspace that would be there after a power loss.
     #[must_use]
-    pub fn all_synced(&self, space: Space) -> Vec<(Bytes, Bytes)> {
-        let state = self.state.lock();
-        state.synced.of(space).iter().map(|(key, value)| (key.clone(), value.clone())).collect()
+    pub fn synced_len(&self, space: Space) -> usize {
+        self.state.lock().synced.of(space).len()
     }
 }
 
@@ -185,8 +184,8 @@ mod tests {
         }
         assert_eq!(disk.scan(Space::Data, &ScanRange::everything(), 1000, 1 << 20).unwrap().items.len(), commits);
         disk.lose_power(kept);
-        assert_eq!(disk.all_synced(Space::Data).len(), disk.state.lock().written.of(Space::Data).len());
-        disk.all_synced(Space::Data).len()
+        assert_eq!(disk.synced_len(Space::Data), disk.state.lock().written.of(Space::Data).len());
+        disk.synced_len(Space::Data)
     }
 
     #[test]
@@ -204,7 +203,6 @@ mod tests {
         disk.fail_commits(1, true);
         assert!(disk.commit(&put(2)).is_err());
         assert!(disk.commit(&put(3)).is_ok());
-        let keys: Vec<Bytes> = disk.all_synced(Space::Data).into_iter().map(|(key, _)| key).collect();
-        assert_eq!(keys, ["2", "3"]);
+        assert_eq!([b"1", b"2", b"3"].map(|key| disk.synced(Space::Data, key).is_some()), [false, true, true]);
     }
 }

@@ -1,5 +1,7 @@
 //! The bugs that can be put in, and the promise that each breaks.
 
+use crate::stories::Story;
+
 /// A bug that can be put in.
 #[derive(Clone, Copy, Debug)]
 pub struct Bug {
@@ -7,23 +9,31 @@ pub struct Bug {
     pub name: &'static str,
     /// What it breaks.
     pub promise: &'static str,
+    /// The story that finds it, if random faults are unlikely to.
+    pub story: Option<Story>,
 }
 
 impl Bug {
     /// The seeds whose runs have checkers for its promise, ascending.
     pub fn seeds(self) -> impl Iterator<Item = u64> {
-        let (first, step) = match self.promise {
-            ANSWERED => (3, 4),
-            ALONE => (3, 8),
-            WEIGHS => (7, 16),
-            _ => (1, 1),
+        let (modulus, remainders): (u64, &[u64]) = match self.promise {
+            ANSWERED => (8, &[3, 4, 5, 7]),
+            LINEARIZABLE => (8, &[4, 5]),
+            EARLIER_LEVEL => (16, &[15]),
+            ALONE => (8, &[3]),
+            WEIGHS => (16, &[7]),
+            _ => (1, &[0]),
         };
-        (first..).step_by(step)
+        (1..).filter(move |seed| remainders.contains(&(seed % modulus)))
+    }
+
+    const fn found_by(self, story: Story) -> Self {
+        Self { story: Some(story), ..self }
     }
 }
 
 const fn bug(name: &'static str, promise: &'static str) -> Bug {
-    Bug { name, promise }
+    Bug { name, promise, story: None }
 }
 
 const DURABLE: &str = "an acknowledged write is on w disks";
@@ -35,6 +45,8 @@ const DELETED: &str = "what is deleted stays deleted";
 const CHANGES: &str = "increments count once, adds stay";
 const TRANSACTIONS: &str = "a transaction takes place once, all of it, in one order";
 const ANSWERED: &str = "an answered write is not undone";
+const LINEARIZABLE: &str = "with one faulty node, a key is linearizable";
+const EARLIER_LEVEL: &str = "at data level 4, an answered write is not undone";
 const ALONE: &str = "a node that reads alone misses no answered write";
 const WEIGHS: &str = "what a key weighs beside its value has a bound";
 const CLOCKS: &str = "one wrong clock does not take others along";
@@ -54,32 +66,35 @@ pub const BUGS: &[Bug] = &[
     bug("digest-not-compared", STRICT),
     bug("stale-epoch-accepted", STRICT),
     bug("ring-not-persisted", STRICT),
-    bug("second-list-ignored", STAYS),
-    bug("pull-skips-last-page", STAYS),
-    bug("synced-after-too-few", STAYS),
-    bug("synced-before-sync", STAYS),
-    bug("new-list-served-early", STAYS),
-    bug("old-list-dropped-early", STAYS),
-    bug("leftovers-ignore-second-list", STAYS),
-    bug("leftovers-dropped-unhanded", STAYS),
+    bug("second-list-ignored", STAYS).found_by(Story::WriteDuringCopy),
+    bug("pull-skips-last-page", STAYS).found_by(Story::StaleReplica),
+    bug("synced-after-too-few", STAYS).found_by(Story::StaleReplica),
+    bug("synced-before-sync", STAYS).found_by(Story::FailedCommitDuringCopy),
+    bug("new-list-served-early", STAYS).found_by(Story::StaleReplica),
+    bug("old-list-dropped-early", STAYS).found_by(Story::SilentOldList),
+    bug("leftovers-ignore-second-list", STAYS).found_by(Story::RetiringList),
+    bug("leftovers-dropped-unhanded", STAYS).found_by(Story::StrayCopies),
     bug("difference-not-noted", EQUAL),
     bug("hint-dropped-on-ring-change", STAYS),
     bug("hint-dropped-unacknowledged", STAYS),
-    bug("given-up-data-used", DELETED),
-    bug("given-up-unhanded", STAYS),
+    bug("given-up-data-used", DELETED).found_by(Story::ReturningVolume),
+    bug("given-up-unhanded", STAYS).found_by(Story::StrayCopies),
     bug("collected-unconfirmed", DELETED),
     bug("collected-despite-hints", DELETED),
     bug("collected-unsettled", DELETED),
     bug("merge-drops-sibling", SIBLINGS),
-    bug("dot-reuse-after-crash", SIBLINGS),
-    bug("dot-reuse-after-collection", SIBLINGS),
+    bug("dot-reuse-after-crash", SIBLINGS).found_by(Story::WriteLostByCoordinator),
+    bug("dot-reuse-after-collection", SIBLINGS).found_by(Story::OldContext),
     bug("dot-reuse-after-volume-loss", SIBLINGS),
     bug("increments-added-up", CHANGES),
     bug("increment-sent-again", CHANGES),
     bug("transaction-without-quorum", TRANSACTIONS),
     bug("clock-jump-accepted", CLOCKS),
-    bug("until-ignored", ANSWERED),
-    bug("repeated-at-once", ANSWERED),
+    bug("fallbacks-for-live-replicas", LINEARIZABLE),
+    bug("read-without-write-back", LINEARIZABLE),
+    bug("repeated-with-later-timestamp", LINEARIZABLE),
+    bug("transactions-not-backdated", LINEARIZABLE),
+    bug("until-ignored", EARLIER_LEVEL),
     bug("dated-ahead-ignored", ANSWERED),
     bug("context-write-sent-again", ANSWERED),
     bug("flushed-value-changed", ANSWERED),

@@ -2,6 +2,7 @@
 
 use annulus_sim::fault_injection::{BUGS, Bug};
 use anyhow::Context;
+use clap::ValueEnum;
 use std::collections::BTreeMap;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -70,7 +71,7 @@ pub fn planted(seeds: usize, only: &str, jobs: usize) -> anyhow::Result<()> {
         for _ in 0..jobs.max(1) {
             scope.spawn(|| {
                 while let Some(bug) = bugs.get(next.fetch_add(1, Ordering::Relaxed)) {
-                    let found = bug.seeds().take(seeds).find_map(|seed| match run_one(seed, Some(bug.name)) {
+                    let found = bug.seeds().take(seeds).find_map(|seed| match run_one(seed, Some(bug)) {
                         Ok(run) => Some((seed, run.findings.first()?.0.clone())),
                         Err(error) => Some((seed, format!("could not be run: {error:#}"))),
                     });
@@ -100,12 +101,15 @@ struct Run {
 }
 
 /// Runs one seed in a process of its own.
-fn run_one(seed: u64, bug: Option<&str>) -> anyhow::Result<Run> {
+fn run_one(seed: u64, bug: Option<&Bug>) -> anyhow::Result<Run> {
     // Not by its path: a build beside it may just be replacing the file there.
     let mut command = Command::new("/proc/self/exe");
     command.args(["one", "--seed", &seed.to_string()]);
     if let Some(bug) = bug {
-        command.env("ANNULUS_PLANTED", bug);
+        command.env("ANNULUS_PLANTED", bug.name);
+        if let Some(story) = bug.story.and_then(|story| story.to_possible_value()) {
+            command.args(["--story", story.get_name()]);
+        }
     }
     let output = command.output().context("starting")?;
     let text = String::from_utf8_lossy(&output.stdout);

@@ -1,4 +1,4 @@
-//! A node of the simulated cluster: the real one, over turmoil's sockets and a simulated disk.
+//! A node of the simulated cluster: the real one, over simulated sockets and a simulated disk.
 
 use crate::scenario::Scenario;
 use crate::shared::Shared;
@@ -26,13 +26,8 @@ pub fn name(slot: usize) -> String {
 }
 
 /// Runs the node of a slot until it is told to end, or its host crashes.
-///
-/// # Errors
-/// When the node could not start. One whose storage broke ends without error, to be started again.
-pub async fn run(shared: Arc<Shared>, slot: usize) -> turmoil::Result {
-    if !shared.slots.lock()[slot].on {
-        return Ok(());
-    }
+/// A node whose storage has failed exits too, and is started again.
+pub async fn run(shared: Arc<Shared>, slot: usize) {
     let volume = shared.volume_at_start(slot);
     let shutdown = CancellationToken::new();
     {
@@ -55,7 +50,7 @@ pub async fn run(shared: Arc<Shared>, slot: usize) -> turmoil::Result {
         Err(error) => {
             // As the real process does: it ends, and is started again.
             shared.trace.say(|| format!("{} cannot start: {error}", name(slot)));
-            return Ok(());
+            return;
         }
     };
     let wall = {
@@ -64,24 +59,23 @@ pub async fn run(shared: Arc<Shared>, slot: usize) -> turmoil::Result {
     };
     let resources = Resources { engine, committer, overlays, actor_ids, wall, tls: None };
     let identity = Identity { cluster: shared.cluster, incarnation: volume.incarnation, name: name(slot) };
-    let host = slot as u64;
     let listeners = Listeners {
-        resp: wire::incoming(&shared, host, RESP_PORT).await?,
-        grpc: wire::incoming(&shared, host, GRPC_PORT).await?,
-        peer: wire::incoming(&shared, host, PEER_PORT).await?,
+        resp: wire::incoming(&shared, slot, RESP_PORT),
+        grpc: wire::incoming(&shared, slot, GRPC_PORT),
+        peer: wire::incoming(&shared, slot, PEER_PORT),
         // The pages for people and Prometheus are tested elsewhere.
         http: Box::pin(futures::stream::pending()),
     };
-    let connector = wire::connector(&shared, host);
+    let connector = wire::connector(&shared, slot);
     let ended = node::run(identity, limits, listeners, connector, resources, None, shutdown).await;
     shared.trace.say(|| format!("{} has ended: {ended:?}", name(slot)));
-    Ok(())
 }
 
 fn limits(scenario: &Scenario) -> Limits {
     Limits {
-        request_timeout: Duration::from_secs(2),
-        replica_timeout: Duration::from_millis(500),
+        request_timeout: scenario.request_timeout,
+        replica_timeout: scenario.replica_timeout,
+        repair_pause: scenario.repair_pause,
         disk_reserve_bytes: 1 << 20,
         hint_pause: scenario.hint_pause,
         collect_pause: scenario.collect_pause,

@@ -1,115 +1,65 @@
-//! The links between hosts, with the faults that lie on each: lifting one does not lift another.
+//! The links between hosts, and the faults on each. Lifting one fault leaves the others in place.
 
-use crate::host;
-use crate::operator;
 use crate::scenario::SLOTS;
-use std::collections::{BTreeMap, BTreeSet};
-use turmoil::Sim;
+use std::collections::BTreeMap;
+use std::time::Duration;
 
-/// Number of the operator among the hosts.
+/// Number of the operator among the hosts. Nodes have the numbers of their slots.
 pub const OPERATOR: usize = SLOTS;
 /// Number of the clients' host.
 pub const CLIENTS: usize = SLOTS + 1;
-/// Host name of the clients.
-pub const CLIENTS_NAME: &str = "clients";
+/// Number of hosts.
+pub const HOSTS: usize = SLOTS + 2;
 
 /// Names one fault.
 pub type FaultId = u32;
 
-/// Which faults lie on which links.
+/// What a fault does to the packets on a link.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Effect {
+    /// Drops all of them.
+    Cut,
+    /// Delivers them when the fault is lifted.
+    Hold,
+    /// Drops each with this probability.
+    Loss(f64),
+    /// Delivers each after this time.
+    Delay(Duration),
+}
+
+/// The faults on each link, by sender and receiver.
 #[derive(Default)]
-pub struct Links {
-    /// By direction: faults that drop what is sent.
-    cut: BTreeMap<(usize, usize), BTreeSet<FaultId>>,
-    /// By pair, the smaller number first: faults that hold back what is sent.
-    held: BTreeMap<(usize, usize), BTreeSet<FaultId>>,
-}
-
-/// Host name by number.
-#[must_use]
-pub fn name(host: usize) -> String {
-    match host {
-        OPERATOR => operator::NAME.to_owned(),
-        CLIENTS => CLIENTS_NAME.to_owned(),
-        slot => host::name(slot),
-    }
-}
-
-/// All hosts.
-pub fn hosts() -> impl Iterator<Item = usize> {
-    0..=CLIENTS
-}
+pub struct Links(BTreeMap<(usize, usize), Vec<(FaultId, Effect)>>);
 
 impl Links {
-    /// Drops what `from` sends to `to` until the fault is lifted.
-    pub fn cut(&mut self, sim: &mut Sim<'_>, fault: FaultId, from: usize, to: usize) {
-        if from == to {
-            return;
-        }
-        let faults = self.cut.entry((from, to)).or_default();
-        let first = faults.is_empty();
-        faults.insert(fault);
-        if first && !self.is_held(from, to) {
-            sim.partition_oneway(name(from), name(to));
+    /// Puts a fault on the links from each of the senders to each of the receivers.
+    pub fn one_way(&mut self, fault: FaultId, effect: Effect, senders: &[usize], receivers: &[usize]) {
+        for &from in senders {
+            for &to in receivers.iter().filter(|&&to| to != from) {
+                self.0.entry((from, to)).or_default().push((fault, effect));
+            }
         }
     }
 
-    /// Drops everything that a host sends or is sent.
-    pub fn cut_off(&mut self, sim: &mut Sim<'_>, fault: FaultId, host: usize) {
-        for other in hosts() {
-            self.cut(sim, fault, host, other);
-            self.cut(sim, fault, other, host);
-        }
-    }
-
-    /// Holds back everything that a host sends or is sent, to be delivered when the fault is lifted.
-    pub fn hold(&mut self, sim: &mut Sim<'_>, fault: FaultId, host: usize) {
-        for other in hosts().filter(|other| *other != host) {
-            self.hold_between(sim, fault, host, other);
-        }
-    }
-
-    /// Holds back what two hosts send each other, to be delivered when the fault is lifted.
-    pub fn hold_between(&mut self, sim: &mut Sim<'_>, fault: FaultId, a: usize, b: usize) {
-        let faults = self.held.entry((a.min(b), a.max(b))).or_default();
-        let first = faults.is_empty();
-        faults.insert(fault);
-        if first {
-            sim.hold(name(a), name(b));
-        }
+    /// Puts a fault on the links between two groups of hosts, in both directions.
+    pub fn between(&mut self, fault: FaultId, effect: Effect, left: &[usize], right: &[usize]) {
+        self.one_way(fault, effect, left, right);
+        self.one_way(fault, effect, right, left);
     }
 
     /// Lifts a fault from all links.
-    pub fn lift(&mut self, sim: &mut Sim<'_>, fault: FaultId) {
-        let freed = without(&mut self.held, fault);
-        for (a, b) in freed {
-            sim.release(name(a), name(b));
-            for (from, to) in [(a, b), (b, a)] {
-                if self.cut.contains_key(&(from, to)) {
-                    sim.partition_oneway(name(from), name(to));
-                }
-            }
-        }
-        for (from, to) in without(&mut self.cut, fault) {
-            if !self.is_held(from, to) {
-                sim.repair_oneway(name(from), name(to));
-            }
-        }
+    pub fn lift(&mut self, fault: FaultId) {
+        self.0.values_mut().for_each(|faults| faults.retain(|(id, _)| *id != fault));
     }
 
-    fn is_held(&self, a: usize, b: usize) -> bool {
-        self.held.contains_key(&(a.min(b), a.max(b)))
+    /// The effects on packets from one host to another.
+    pub fn effects(&self, from: usize, to: usize) -> impl Iterator<Item = Effect> {
+        self.0.get(&(from, to)).into_iter().flatten().map(|(_, effect)| *effect)
     }
 }
 
-/// Takes a fault off; returns the links on which none is left.
-fn without(links: &mut BTreeMap<(usize, usize), BTreeSet<FaultId>>, fault: FaultId) -> Vec<(usize, usize)> {
-    let mut freed = Vec::new();
-    links.retain(|link, faults| {
-        if faults.remove(&fault) && faults.is_empty() {
-            freed.push(*link);
-        }
-        !faults.is_empty()
-    });
-    freed
+/// The hosts whose numbers are below `end`: all nodes for [`OPERATOR`], and all hosts for [`HOSTS`].
+#[must_use]
+pub fn hosts_below(end: usize) -> Vec<usize> {
+    (0..end).collect()
 }

@@ -1,5 +1,7 @@
 //! `annulus-sim`: runs seeds, each in a process of its own, so that nothing of one run is left for the next.
 
+use annulus_sim::scenario::Scenario;
+use annulus_sim::stories::Story;
 use annulus_sim::world::{self, Outcome};
 use clap::{Parser, Subcommand};
 use rand::SeedableRng;
@@ -24,6 +26,9 @@ enum Command {
         /// The seed.
         #[arg(long)]
         seed: u64,
+        /// Plays a story instead of random requests and faults.
+        #[arg(long)]
+        story: Option<Story>,
         /// Tells what happens.
         #[arg(long)]
         talk: bool,
@@ -68,7 +73,7 @@ enum Command {
 
 fn main() {
     let outcome = match Arguments::parse().command {
-        Command::One { seed, talk } => one(seed, talk),
+        Command::One { seed, story, talk } => one(seed, story, talk),
         Command::Planted { seeds, only, jobs } => fleet::planted(seeds, &only, jobs),
         Command::Run { seeds, first, jobs } => fleet::run(first, Some(seeds), None, jobs),
         Command::Soak { minutes, first, jobs } => fleet::run(first, None, Some(minutes * 60), jobs),
@@ -81,7 +86,7 @@ fn main() {
 }
 
 /// Runs a seed and prints what came of it as one line.
-fn one(seed: u64, talk: bool) -> anyhow::Result<()> {
+fn one(seed: u64, story: Option<Story>, talk: bool) -> anyhow::Result<()> {
     if let Ok(filter) = std::env::var("RUST_LOG") {
         tracing_subscriber::fmt()
             .with_max_level(tracing_subscriber::filter::LevelFilter::TRACE)
@@ -96,7 +101,7 @@ fn one(seed: u64, talk: bool) -> anyhow::Result<()> {
     // A thread of its own: what its hash maps are keyed with is drawn anew, from the seed.
     let outcome = std::thread::Builder::new().name("world".to_owned()).stack_size(16 << 20).spawn(move || {
         let _clock = mad_turmoil::time::SimClocksGuard::init();
-        world::run(seed, talk)
+        world::run(story.map_or_else(|| Scenario::of(seed), |story| story.scenario(seed)), talk)
     })?;
     let outcome = outcome.join().map_err(|_| anyhow::anyhow!("seed {seed}: the run panicked"))?;
     print(seed, &outcome);

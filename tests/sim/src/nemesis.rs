@@ -1,19 +1,20 @@
 //! Whoever makes things go wrong: draws faults from the seed, and ends each after a while.
 
 use crate::host;
-use crate::links::{FaultId, Links, OPERATOR, name};
+use crate::links::{Effect, FaultId, HOSTS, OPERATOR, hosts_below};
 use crate::operator;
 use crate::scenario::{Fault, SLOTS, pick, stream};
+use crate::scheduler::{ClockRate, Scheduler};
 use crate::shared::{Phase, Shared};
 use crate::trace;
 use dynamo::ring::Quorums;
+use futures::FutureExt;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use turmoil::Sim;
 
 /// Volumes that are destroyed in one run. One: what two disks hold must survive the loss of one.
 const VOLUMES_LOST_MAX: u32 = 1;
@@ -27,7 +28,8 @@ const SKEWS_MS: [i64; 9] = [-HOUR_MS, -2000, -50, 0, 50, 2000, 30_000, HOUR_MS, 
 pub struct Nemesis {
     shared: Arc<Shared>,
     rng: StdRng,
-    links: Links,
+    /// The processes of all hosts.
+    pub scheduler: Scheduler,
     next_fault: Duration,
     next_watch: Duration,
     last_id: FaultId,
@@ -35,6 +37,10 @@ pub struct Nemesis {
     ends: BTreeMap<(Duration, FaultId), Cure>,
     /// Hosts that are down on purpose.
     down: BTreeSet<usize>,
+    /// Hosts that are paused.
+    paused: BTreeSet<usize>,
+    /// When the last fault ended.
+    last_end: Duration,
     healed: bool,
     /// How often each kind of fault has happened.
     pub counts: BTreeMap<Fault, u32>,
@@ -46,25 +52,27 @@ enum Cure {
     Links,
     /// Lifts it from the links and starts the host.
     Start(usize),
+    /// Resumes a paused node.
+    Resume(usize),
     /// Cuts or joins a link that flaps, as often again.
     Flap {
         a: usize,
         b: usize,
         left: u32,
     },
-    Loss(usize, usize),
-    Delay(usize, usize),
     DiskFull(usize),
 }
 
 impl Nemesis {
     /// Nothing has gone wrong yet.
     #[must_use]
-    pub fn new(shared: &Arc<Shared>) -> Self {
+    pub fn new(shared: &Arc<Shared>, scheduler: Scheduler) -> Self {
         Self {
             rng: stream(shared.scenario.seed, 3),
             shared: shared.clone(),
-            links: Links::default(),
+            scheduler,
+            paused: BTreeSet::new(),
+            last_end: Duration::ZERO,
             next_fault: Duration::ZERO,
             next_watch: Duration::ZERO,
             last_id: 0,
@@ -75,41 +83,42 @@ impl Nemesis {
         }
     }
 
-    /// Does what is due.
-    pub fn step(&mut self, sim: &mut Sim<'_>) {
+    /// Starts and ends the faults and the processes that are due.
+    ///
+    /// # Errors
+    /// When a process cannot be started.
+    pub fn step(&mut self) -> std::io::Result<()> {
         let now = trace::now();
         let phase = self.shared.phase();
         if phase >= Phase::Healing && !self.healed {
-            self.heal(sim);
+            self.heal()?;
         }
-        while let Some(((at, id), cure)) = self.ends.pop_first() {
-            if at > now {
-                self.ends.insert((at, id), cure);
-                break;
-            }
-            self.end(sim, id, cure);
+        while let Some(first) = self.ends.first_entry().filter(|first| first.key().0 <= now) {
+            let ((_, id), cure) = first.remove_entry();
+            self.end(id, cure)?;
         }
         if now >= self.next_watch {
             self.next_watch = now + WATCH_PAUSE;
-            self.run_pods(sim);
-            self.restart_dead(sim);
+            self.run_pods();
+            self.start_missing()?;
         }
-        self.strike(sim);
+        self.strike();
         if phase == Phase::Chaos && now >= self.next_fault {
             let pause = self.shared.scenario.fault_pause.mul_f64(self.rng.random_range(0.2..1.8));
             self.next_fault = now + pause;
-            self.begin(sim);
+            self.begin();
         }
+        Ok(())
     }
 
-    /// Takes the power from those who have just told that they have copied something.
-    fn strike(&mut self, sim: &mut Sim<'_>) {
+    /// Cuts the power of the nodes that the operator or a story has selected.
+    fn strike(&mut self) {
         let struck = std::mem::take(&mut *self.shared.struck.lock());
         let up = if self.shared.phase() == Phase::Chaos { self.up() } else { Vec::new() };
         for slot in struck.into_iter().filter(|slot| up.contains(slot)) {
             self.last_id += 1;
             let id = self.last_id;
-            if self.take_down(sim, Fault::PowerLoss, id, slot).is_some() {
+            if self.take_down(Fault::PowerLoss, id, slot).is_some() {
                 let lasts = Duration::from_millis(self.rng.random_range(50..2000));
                 self.shared
                     .trace
@@ -119,23 +128,24 @@ impl Nemesis {
         }
     }
 
-    fn heal(&mut self, sim: &mut Sim<'_>) {
+    fn heal(&mut self) -> std::io::Result<()> {
         self.healed = true;
         while let Some(((_, id), cure)) = self.ends.pop_first() {
             let cure = match cure {
                 Cure::Flap { .. } => Cure::Links,
                 cure => cure,
             };
-            self.end(sim, id, cure);
+            self.end(id, cure)?;
         }
         for slot in 0..SLOTS {
             if let Some(volume) = &self.shared.slots.lock()[slot].volume {
                 volume.disk.fail_commits(0, false);
             }
         }
+        Ok(())
     }
 
-    fn begin(&mut self, sim: &mut Sim<'_>) {
+    fn begin(&mut self) {
         let faults = self.shared.scenario.faults.clone();
         let total: u32 = faults.iter().map(|(_, weight)| weight).sum();
         if total == 0 {
@@ -152,7 +162,7 @@ impl Nemesis {
         let id = self.last_id;
         let lasts_max_ms = u64::try_from(self.shared.scenario.fault_lasts_max.as_millis()).unwrap_or(u64::MAX);
         let lasts = Duration::from_millis(self.rng.random_range(100..lasts_max_ms));
-        let Some((cure, words)) = self.inflict(sim, *fault, id) else { return };
+        let Some((cure, words)) = self.inflict(*fault, id) else { return };
         *self.counts.entry(*fault).or_default() += 1;
         self.shared.trace.say(|| format!("fault {id} {fault:?} {words} for {lasts:?}"));
         if let Some(cure) = cure {
@@ -167,16 +177,19 @@ impl Nemesis {
     }
 
     /// Makes it so; returns what ends it. `None`: it cannot happen now.
-    fn inflict(&mut self, sim: &mut Sim<'_>, fault: Fault, id: FaultId) -> Option<(Option<Cure>, String)> {
+    fn inflict(&mut self, fault: Fault, id: FaultId) -> Option<(Option<Cure>, String)> {
         match fault {
             Fault::ScaleOut => return self.scale_out().map(|nodes| (None, format!("to {nodes}"))),
             Fault::ScaleIn => return self.scale_in().map(|nodes| (None, format!("to {nodes}"))),
             Fault::Factor => return Some((None, format!("n = {}", self.change_factor()?))),
             Fault::OperatorCrash => {
-                self.stop(sim, OPERATOR)?;
+                self.stop(OPERATOR)?;
                 return Some((Some(Cure::Start(OPERATOR)), String::new()));
             }
             _ => {}
+        }
+        if self.shared.scenario.one_at_a_time && !self.has_recovered() {
+            return None;
         }
         let up = self.up();
         if up.is_empty() || self.shared.scenario.victim.is_some_and(|victim| !up.contains(&victim)) {
@@ -186,47 +199,58 @@ impl Nemesis {
         let slot = self.shared.scenario.victim.unwrap_or(drawn);
         let other = *pick(&mut self.rng, &up);
         match fault {
-            Fault::Blackout => Some((None, self.blackout(sim, &up))),
-            Fault::Halves | Fault::Bridge => Some((Some(Cure::Links), self.halves(sim, id, fault, &up))),
+            Fault::Blackout => Some((None, self.blackout(&up))),
+            Fault::Halves | Fault::Bridge => Some((Some(Cure::Links), self.halves(id, fault, &up))),
             Fault::Skew | Fault::FailedCommits | Fault::DiskFull => Some(self.upset(fault, slot)),
             Fault::Crash | Fault::PowerLoss | Fault::VolumeLoss | Fault::Restart => {
-                self.take_down(sim, fault, id, slot)?;
+                self.take_down(fault, id, slot)?;
                 Some((Some(Cure::Start(slot)), host::name(slot)))
             }
             _ => {
-                let cure = self.disturb(sim, fault, id, slot, other)?;
+                let cure = self.disturb(fault, id, slot, other)?;
                 Some((Some(cure), format!("{} ({})", host::name(slot), host::name(other))))
             }
         }
     }
 
+    /// Whether all faults are over, and every node has reached all its peers since.
+    fn has_recovered(&self) -> bool {
+        self.ends.is_empty() && *self.shared.connected_at.lock() > self.last_end
+    }
+
     /// Ends a process, one way or another.
-    fn take_down(&mut self, sim: &mut Sim<'_>, fault: Fault, id: FaultId, slot: usize) -> Option<()> {
+    fn take_down(&mut self, fault: Fault, id: FaultId, slot: usize) -> Option<()> {
         match fault {
             Fault::PowerLoss => {
-                self.links.cut_off(sim, id, slot);
-                self.stop(sim, slot)?;
+                self.between(id, Effect::Cut, &[slot], &hosts_below(HOSTS));
+                self.stop(slot)?;
                 let kept = self.rng.random_range(0..4);
                 self.shared.volume(slot).disk.lose_power(kept);
                 Some(())
             }
-            Fault::VolumeLoss => self.destroy_volume(sim, id, slot),
+            Fault::VolumeLoss => self.destroy_volume(id, slot),
             Fault::Restart => {
                 let shutdown = self.shared.slots.lock()[slot].shutdown.clone();
                 shutdown?.cancel();
                 self.down.insert(slot);
                 Some(())
             }
-            _ => self.stop(sim, slot),
+            _ => {
+                // The host refuses connections, or is silent as the address of a deleted pod is.
+                if self.rng.random_bool(0.5) {
+                    self.towards(id, Effect::Hold, &hosts_below(HOSTS), slot);
+                }
+                self.stop(slot)
+            }
         }
     }
 
     /// Takes the power from all nodes. Each comes back by itself.
-    fn blackout(&mut self, sim: &mut Sim<'_>, up: &[usize]) -> String {
+    fn blackout(&mut self, up: &[usize]) -> String {
         for &slot in up {
             self.last_id += 1;
             let id = self.last_id;
-            if self.take_down(sim, Fault::PowerLoss, id, slot).is_some() {
+            if self.take_down(Fault::PowerLoss, id, slot).is_some() {
                 let lasts = Duration::from_millis(self.rng.random_range(50..3000));
                 self.ends.insert((trace::now() + lasts, id), Cure::Start(slot));
             }
@@ -256,78 +280,70 @@ impl Nemesis {
     }
 
     /// Disturbs the links of a node, or that between two.
-    fn disturb(
-        &mut self,
-        sim: &mut Sim<'_>,
-        fault: Fault,
-        id: FaultId,
-        slot: usize,
-        other: usize,
-    ) -> Option<Cure> {
+    fn disturb(&mut self, fault: Fault, id: FaultId, slot: usize, other: usize) -> Option<Cure> {
         match fault {
             Fault::Pause => {
-                self.links.hold(sim, id, slot);
-                return Some(Cure::Links);
+                self.paused.insert(slot).then_some(())?;
+                self.scheduler.set_frozen(slot, true);
+                self.towards(id, Effect::Hold, &hosts_below(HOSTS), slot);
+                return Some(Cure::Resume(slot));
             }
-            Fault::OneWay => {
-                for from in 0..SLOTS {
-                    self.links.cut(sim, id, from, slot);
-                }
-                return Some(Cure::Links);
-            }
+            Fault::Isolated => self.between(id, Effect::Hold, &hosts_below(OPERATOR + 1), &[slot]),
+            Fault::Deaf => self.towards(id, Effect::Hold, &hosts_below(OPERATOR + 1), slot),
+            Fault::OneWay => self.towards(id, Effect::Cut, &hosts_below(OPERATOR), slot),
             _ if slot == other => return None,
-            _ => {}
-        }
-        match fault {
-            Fault::Held => {
-                self.links.hold_between(sim, id, slot, other);
-                Some(Cure::Links)
-            }
+            Fault::Held => self.between(id, Effect::Hold, &[slot], &[other]),
             Fault::Flapping => {
-                self.links.cut(sim, id, slot, other);
-                self.links.cut(sim, id, other, slot);
-                Some(Cure::Flap { a: slot, b: other, left: self.rng.random_range(3..12) })
+                self.between(id, Effect::Cut, &[slot], &[other]);
+                return Some(Cure::Flap { a: slot, b: other, left: self.rng.random_range(3..12) });
             }
             Fault::Loss => {
-                sim.set_link_fail_rate(name(slot), name(other), self.rng.random_range(0.001..0.05));
-                Some(Cure::Loss(slot, other))
+                let probability = self.rng.random_range(0.001..0.05);
+                self.between(id, Effect::Loss(probability), &[slot], &[other]);
             }
             Fault::Delay => {
                 let latency = Duration::from_millis(self.rng.random_range(50..1500));
-                sim.set_link_latency(name(slot), name(other), latency);
-                Some(Cure::Delay(slot, other))
+                self.between(id, Effect::Delay(latency), &[slot], &[other]);
             }
-            _ => None,
+            _ => return None,
         }
+        Some(Cure::Links)
     }
 
-    fn end(&mut self, sim: &mut Sim<'_>, id: FaultId, cure: Cure) {
+    fn between(&self, id: FaultId, effect: Effect, left: &[usize], right: &[usize]) {
+        self.shared.network.lock().links.between(id, effect, left, right);
+    }
+
+    fn towards(&self, id: FaultId, effect: Effect, senders: &[usize], receiver: usize) {
+        self.shared.network.lock().links.one_way(id, effect, senders, &[receiver]);
+    }
+
+    fn end(&mut self, id: FaultId, cure: Cure) -> std::io::Result<()> {
         match cure {
-            Cure::Links => self.links.lift(sim, id),
+            Cure::Links => {}
             Cure::Start(host) => {
-                self.links.lift(sim, id);
                 self.down.remove(&host);
-                sim.crash(name(host));
-                sim.bounce(name(host));
+                self.start(host)?;
             }
+            Cure::Resume(slot) => {
+                self.paused.remove(&slot);
+                self.scheduler.set_frozen(slot, false);
+                // The node handles its expired timers first, or else the messages that have waited.
+                if self.rng.random_bool(0.5) {
+                    self.ends.insert((trace::now() + self.shared.scenario.tick, id), Cure::Links);
+                    return Ok(());
+                }
+            }
+            Cure::Flap { left: 0, .. } => {}
             Cure::Flap { a, b, left } => {
                 if left % 2 == 1 {
-                    self.links.lift(sim, id);
+                    self.shared.network.lock().lift(id);
                 } else {
-                    self.links.cut(sim, id, a, b);
-                    self.links.cut(sim, id, b, a);
+                    self.between(id, Effect::Cut, &[a], &[b]);
                 }
-                if left > 0 {
-                    let next = trace::now() + Duration::from_millis(self.rng.random_range(50..700));
-                    self.ends.insert((next, id), Cure::Flap { a, b, left: left - 1 });
-                    return;
-                }
-                self.links.lift(sim, id);
-            }
-            Cure::Loss(a, b) => sim.set_link_fail_rate(name(a), name(b), 0.0),
-            Cure::Delay(a, b) => {
-                sim.set_link_latency(name(a), name(b), Duration::ZERO);
-                sim.set_link_max_message_latency(name(a), name(b), self.shared.scenario.latency_max);
+                let next = trace::now() + Duration::from_millis(self.rng.random_range(50..700));
+                self.ends.insert((next, id), Cure::Flap { a, b, left: left - 1 });
+                return Ok(());
             }
             Cure::DiskFull(slot) => {
                 if let Some(volume) = &self.shared.slots.lock()[slot].volume {
@@ -335,23 +351,21 @@ impl Nemesis {
                 }
             }
         }
+        self.shared.network.lock().lift(id);
+        self.last_end = trace::now();
         self.shared.trace.say(|| format!("fault {id} is over"));
+        Ok(())
     }
 
     /// Splits the nodes and the operator. With a bridge, one node still reaches everybody.
-    fn halves(&mut self, sim: &mut Sim<'_>, id: FaultId, fault: Fault, up: &[usize]) -> String {
+    fn halves(&mut self, id: FaultId, fault: Fault, up: &[usize]) -> String {
         let mut sides = [Vec::new(), Vec::new()];
         let bridge = (fault == Fault::Bridge).then(|| *pick(&mut self.rng, up));
         for host in (0..SLOTS).chain([OPERATOR]).filter(|host| Some(*host) != bridge) {
             sides[usize::from(self.rng.random_bool(0.5))].push(host);
         }
         let [left, right] = &sides;
-        for &a in left {
-            for &b in right {
-                self.links.cut(sim, id, a, b);
-                self.links.cut(sim, id, b, a);
-            }
-        }
+        self.between(id, Effect::Cut, left, right);
         format!("{left:?} and {right:?}")
     }
 
@@ -360,21 +374,21 @@ impl Nemesis {
         (0..SLOTS).filter(|slot| slots[*slot].on && !self.down.contains(slot)).collect()
     }
 
-    fn stop(&mut self, sim: &mut Sim<'_>, host: usize) -> Option<()> {
+    fn stop(&mut self, host: usize) -> Option<()> {
         if !self.down.insert(host) {
             return None;
         }
-        sim.crash(name(host));
+        self.scheduler.kill(host);
         Some(())
     }
 
     /// Destroys a volume, if none was before: what two disks have must survive that of one.
-    fn destroy_volume(&mut self, sim: &mut Sim<'_>, id: FaultId, slot: usize) -> Option<()> {
+    fn destroy_volume(&mut self, id: FaultId, slot: usize) -> Option<()> {
         if self.shared.disks_lost.load(Ordering::Relaxed) >= VOLUMES_LOST_MAX {
             return None;
         }
-        self.links.cut_off(sim, id, slot);
-        self.stop(sim, slot)?;
+        self.between(id, Effect::Cut, &[slot], &hosts_below(HOSTS));
+        self.stop(slot)?;
         if let Some(volume) = self.shared.slots.lock()[slot].volume.take() {
             self.shared.oracle.lock().destroyed(volume.incarnation.as_u64_pair().1);
         }
@@ -413,18 +427,17 @@ impl Nemesis {
     }
 
     /// Starts and ends nodes, so that as many run as the operator has decided. Their volumes stay until it deletes them.
-    fn run_pods(&mut self, sim: &mut Sim<'_>) {
+    fn run_pods(&mut self) {
         let count = self.shared.processes.lock().count as usize;
         for slot in 0..SLOTS {
             let was_on = self.shared.slots.lock()[slot].on;
             if slot < count && !was_on {
                 self.shared.trace.say(|| format!("{} is added", host::name(slot)));
                 self.shared.slots.lock()[slot].on = true;
-                sim.bounce(name(slot));
             }
             if slot >= count && was_on && !self.down.contains(&slot) {
                 self.shared.trace.say(|| format!("{} is removed", host::name(slot)));
-                sim.crash(name(slot));
+                self.scheduler.kill(slot);
                 let mut slots = self.shared.slots.lock();
                 let place = &mut slots[slot];
                 place.on = false;
@@ -436,15 +449,21 @@ impl Nemesis {
         }
     }
 
-    /// A process that has ended by itself is started anew, as Kubernetes does.
-    fn restart_dead(&mut self, sim: &mut Sim<'_>) {
-        for slot in self.up() {
-            if !sim.is_host_running(name(slot)) {
-                sim.bounce(name(slot));
+    /// Starts the processes that are new or have exited, as Kubernetes does.
+    fn start_missing(&mut self) -> std::io::Result<()> {
+        for host in self.up().into_iter().chain([OPERATOR]) {
+            if !self.down.contains(&host) && !self.scheduler.is_running(host) {
+                self.start(host)?;
             }
         }
-        if !self.down.contains(&OPERATOR) && !sim.is_host_running(operator::NAME) {
-            sim.bounce(operator::NAME);
+        Ok(())
+    }
+
+    fn start(&mut self, host: usize) -> std::io::Result<()> {
+        let shared = self.shared.clone();
+        match self.shared.scenario.clock_rates.get(host) {
+            Some(&rate) => self.scheduler.start(host, rate, host::run(shared, host).map(Ok)),
+            None => self.scheduler.start(host, ClockRate::EXACT, operator::run(shared)),
         }
     }
 }

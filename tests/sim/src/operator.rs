@@ -5,7 +5,10 @@
 
 use crate::check;
 use crate::host::{PEER_PORT, RESP_PORT, name};
+use crate::links::OPERATOR;
+use crate::scenario::SLOTS;
 use crate::shared::{Phase, Shared};
+use crate::trace;
 use crate::wire;
 use annulus_node::control::RING_BYTES_MAX;
 use annulus_node::fault_injection;
@@ -21,24 +24,31 @@ use dynamo::token::{HashKey, PartitionCount};
 use futures::future::join_all;
 use std::sync::Arc;
 use std::time::Duration;
+use tonic::transport::Channel;
 use uuid::Uuid;
 
-/// Host name of the operator.
-pub const NAME: &str = "operator";
-/// Number of the operator's host in the trace.
-const HOST: u64 = 100;
 /// A node may wait for peers that it has not heard of for a while.
 const CALL_TIMEOUT: Duration = Duration::from_millis(1500);
+/// Shortest pause between two rounds once the faults are over and nothing is left to do.
+const IDLE_PAUSE: Duration = Duration::from_millis(500);
+
+/// The connection to each slot, while calls over it succeed.
+type Connections = [Option<ControlClient<Channel>>; SLOTS];
 
 /// Works until its host crashes.
 ///
 /// # Errors
 /// When the scenario has an impossible number of partitions.
-pub async fn run(shared: Arc<Shared>) -> turmoil::Result {
-    let connector = wire::connector(&shared, HOST);
+pub async fn run(shared: Arc<Shared>) -> anyhow::Result<()> {
+    let connector = wire::connector(&shared, OPERATOR);
+    let mut connections = Connections::default();
     loop {
         let desired = desired(&shared)?;
-        let nodes = observe(&shared, &connector).await;
+        let started = trace::now();
+        let nodes = observe(&shared, &connector, &mut connections).await;
+        if nodes.iter().all(|node| node.status.as_ref().is_some_and(|status| status.unreachable.is_empty())) {
+            *shared.connected_at.lock() = started;
+        }
         note_copied(&shared, &nodes);
         let plan = decide(&shared, &desired, misread(&shared, nodes.clone()));
         let left = match &plan.action {
@@ -46,29 +56,36 @@ pub async fn run(shared: Arc<Shared>) -> turmoil::Result {
             None => plan.waiting.iter().map(ToString::to_string).chain(unfinished(&shared, &nodes)).collect(),
         };
         *shared.settled.lock() = if left.is_empty() { Ok(()) } else { Err(left.join("; ")) };
-        hand_over(&shared, &connector, &nodes).await;
-        tokio::time::sleep(shared.scenario.operator_pause).await;
+        hand_over(&shared, &connections, &nodes).await;
+        let pause = shared.scenario.operator_pause;
+        let is_idle = left.is_empty() && shared.phase() > Phase::Chaos;
+        tokio::time::sleep(if is_idle { pause.max(IDLE_PAUSE) } else { pause }).await;
     }
 }
 
-fn desired(shared: &Shared) -> turmoil::Result<Desired> {
+fn desired(shared: &Shared) -> anyhow::Result<Desired> {
     let wanted = shared.wanted.lock().clone();
     let (replicas, partitions) = (wanted.replicas, PartitionCount::new(shared.scenario.partitions)?);
     let copy_bytes_per_second = shared.scenario.copy_bytes_per_second;
     let desired =
         Desired::processes(shared.cluster, "n", replicas, partitions, wanted.quorums, copy_bytes_per_second);
-    Ok(Desired { delete_on_scale_in: shared.scenario.deletes_volumes, ..desired })
+    Ok(Desired { delete_on_scale_in: shared.scenario.deletes_volumes, level: shared.scenario.level, ..desired })
 }
 
 /// Asks all nodes that there are.
-async fn observe(shared: &Arc<Shared>, connector: &Connector) -> Vec<Process> {
+async fn observe(shared: &Arc<Shared>, connector: &Connector, connections: &mut Connections) -> Vec<Process> {
     let slots: Vec<usize> = {
         let slots = shared.slots.lock();
         (0..slots.len()).filter(|&slot| slots[slot].on).collect()
     };
-    let asked = slots.iter().map(|&slot| async move {
-        let mut client = client(connector, slot).await?;
+    let asked = connections.iter_mut().enumerate().filter(|(slot, _)| slots.contains(slot));
+    let asked = asked.map(|(slot, connection)| async move {
+        let mut client = match connection.take() {
+            Some(client) => client,
+            None => connect(connector, slot).await?,
+        };
         let status = call(CALL_TIMEOUT, client.status(StatusRequest {})).await.ok()?;
+        *connection = Some(client);
         if let Some(incarnation) = incarnation(&status) {
             check::ring_is_durable(shared, slot, incarnation, status.epoch);
         }
@@ -108,6 +125,7 @@ fn decide(shared: &Shared, desired: &Desired, nodes: Vec<Process>) -> Plan {
             if let Some(ring) = shared.view() {
                 shared.oracle.lock().ring(ring);
             }
+            check::lists_hold_writes(shared);
         }
         Action::DeleteVolume { name, .. } => {
             let slot = desired.ordinal(name).and_then(|ordinal| usize::try_from(ordinal).ok());
@@ -195,7 +213,7 @@ fn unfinished(shared: &Shared, nodes: &[Process]) -> Vec<String> {
 }
 
 /// Hands the ring to every node that has an older one.
-async fn hand_over(shared: &Shared, connector: &Connector, nodes: &[Process]) {
+async fn hand_over(shared: &Shared, connections: &Connections, nodes: &[Process]) {
     let Some(ring) = shared.processes.lock().ring.clone() else { return };
     let document = SignedRing::unsigned(to_json(&ring));
     let epoch_of = |node: &Process| node.status.as_ref().map(|status| status.epoch);
@@ -203,7 +221,7 @@ async fn hand_over(shared: &Shared, connector: &Connector, nodes: &[Process]) {
     let handed = behind.map(|node| {
         let ring = Some(document.clone());
         async move {
-            let mut client = client(connector, node.ordinal as usize).await?;
+            let mut client = connections[node.ordinal as usize].clone()?;
             call(CALL_TIMEOUT, client.install_ring(InstallRingRequest { ring })).await.ok()
         }
     });
@@ -213,7 +231,7 @@ async fn hand_over(shared: &Shared, connector: &Connector, nodes: &[Process]) {
     }
 }
 
-async fn client(connector: &Connector, slot: usize) -> Option<ControlClient<tonic::transport::Channel>> {
+async fn connect(connector: &Connector, slot: usize) -> Option<ControlClient<Channel>> {
     let address = format!("{}:{PEER_PORT}", name(slot));
     let channel = net::channel(connector, &address, CALL_TIMEOUT).await.ok()?;
     Some(ControlClient::new(channel).max_decoding_message_size(RING_BYTES_MAX))

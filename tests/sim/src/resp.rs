@@ -1,19 +1,21 @@
 //! As much of a Redis client as the workload needs.
 
 use crate::host::{RESP_PORT, name};
+use crate::links::CLIENTS;
+use crate::shared::Shared;
+use crate::wire;
 use annulus_node::net::{BoxedIo, Connector};
 use bytes::{Buf, Bytes, BytesMut};
 use std::collections::BTreeMap;
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-
-/// A node answers within its request timeout; a connection that is cut does not say so.
-pub const PATIENCE: Duration = Duration::from_millis(2500);
 
 /// A client's connections, by slot. One on which no reply has come is not used again.
 pub struct Connections {
     connector: Connector,
+    timeout: Duration,
     open: BTreeMap<usize, Connection>,
 }
 
@@ -38,12 +40,17 @@ pub enum Reply {
 impl Connections {
     /// None yet.
     #[must_use]
-    pub fn new(connector: Connector) -> Self {
-        Self { connector, open: BTreeMap::new() }
+    pub fn new(shared: &Arc<Shared>) -> Self {
+        Self {
+            connector: wire::connector(shared, CLIENTS),
+            timeout: shared.scenario.client_timeout,
+            open: BTreeMap::new(),
+        }
     }
 
     /// Sends a command to a node, and returns its reply; `None`: there was none.
     pub async fn call(&mut self, slot: usize, arguments: &[&[u8]]) -> Option<Reply> {
+        let timeout = self.timeout;
         let work = async {
             let mut connection = match self.open.remove(&slot) {
                 Some(connection) => connection,
@@ -56,7 +63,7 @@ impl Connections {
             self.open.insert(slot, connection);
             Some(reply)
         };
-        tokio::time::timeout(PATIENCE, work).await.ok().flatten()
+        tokio::time::timeout(timeout, work).await.ok().flatten()
     }
 }
 

@@ -1,12 +1,18 @@
 //! What a seed decides: the cluster, the clients, and which faults there are and how often.
 
-use dynamo::ring::Quorums;
+use crate::scheduler::ClockRate;
+use crate::stories::Story;
+use annulus_node::config::Limits;
+use dynamo::ring::{LEVEL_SINGLE_TIMESTAMP, Quorums};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use std::time::Duration;
 
 /// Most nodes that a run ever has.
 pub const SLOTS: usize = 7;
+/// The rates of the nodes' clocks. The fastest is 4.9 % faster than the slowest, and the documented limit is 5 %.
+const CLOCK_RATES: [ClockRate; 5] =
+    [ClockRate(976), ClockRate(976), ClockRate::EXACT, ClockRate(1024), ClockRate(1024)];
 
 /// Everything about a run that is decided before it begins.
 #[derive(Clone, Debug)]
@@ -19,6 +25,8 @@ pub struct Scenario {
     pub quorums: Quorums,
     /// Partitions of the ring.
     pub partitions: u32,
+    /// Data level of the ring. `None`: the newest.
+    pub level: Option<u32>,
     /// Step of the simulated network.
     pub tick: Duration,
     /// Longest time that a message takes while nothing is wrong.
@@ -37,6 +45,16 @@ pub struct Scenario {
     pub fault_lasts_max: Duration,
     /// Mean time between two faults.
     pub fault_pause: Duration,
+    /// How long a node works on a client's request.
+    pub request_timeout: Duration,
+    /// How long a node waits for a replica.
+    pub replica_timeout: Duration,
+    /// How long a client waits for a reply.
+    pub client_timeout: Duration,
+    /// The rate of each slot's monotonic clock.
+    pub clock_rates: [ClockRate; SLOTS],
+    /// Pause of a node between two rounds of anti-entropy.
+    pub repair_pause: Duration,
     /// Pause of a node between two rounds over the hints that it holds.
     pub hint_pause: Duration,
     /// Pause of a node between two rounds of collecting what is dead.
@@ -49,12 +67,17 @@ pub struct Scenario {
     pub deletes_volumes: bool,
     /// Whether nodes lose power at the very moment when the operator hears that they have copied a partition.
     pub strikes: bool,
-    /// Whether there are clients that look at what became of answered writes. They need a cluster without fallbacks, and right clocks.
+    /// Whether there are clients that look at what became of answered writes. They need [fresh reads](Self::reads_are_fresh), and
+    /// wall clocks that agree.
     pub looks_back: bool,
     /// Whether clients ask the first holder of a key for it, as those do that know the ring: of every other key, and around their writes.
     pub knows_ring: bool,
     /// The one node that anything happens to. `None`: it may happen to each.
     pub victim: Option<usize>,
+    /// Whether a fault of a node starts only when all nodes have recovered from the previous one. Ring changes overlap with faults.
+    pub one_at_a_time: bool,
+    /// The script that takes the place of random clients and faults.
+    pub story: Option<Story>,
     /// Faults that may happen, and their weights.
     pub faults: Vec<(Fault, u32)>,
 }
@@ -70,8 +93,12 @@ pub enum Fault {
     Blackout,
     /// A process is told to end and is started again.
     Restart,
-    /// A node neither sends nor receives for a while, and what was sent arrives afterwards.
+    /// A process is frozen, as by `SIGSTOP`. Its clock continues, and messages to it wait.
     Pause,
+    /// A node exchanges no messages with other nodes or the operator until the fault is over. Clients reach it.
+    Isolated,
+    /// Likewise, but only messages to the node are held.
+    Deaf,
     /// Two halves cannot reach each other.
     Halves,
     /// One node can send to another and not receive from it.
@@ -104,12 +131,13 @@ pub enum Fault {
     OperatorCrash,
 }
 
-const ALL: [(Fault, u32); 19] = [
+const ALL: [(Fault, u32); 20] = [
     (Fault::Crash, 4),
     (Fault::PowerLoss, 4),
     (Fault::Blackout, 1),
     (Fault::Restart, 2),
     (Fault::Pause, 3),
+    (Fault::Isolated, 2),
     (Fault::Halves, 2),
     (Fault::OneWay, 2),
     (Fault::Bridge, 1),
@@ -148,8 +176,9 @@ const LONG_ABSENCES: [(Fault, u32); 5] =
     [(Fault::Crash, 4), (Fault::Halves, 4), (Fault::ScaleOut, 2), (Fault::ScaleIn, 3), (Fault::Factor, 4)];
 
 /// Nodes that stand still, and carry out late what they were sent before.
-const HANGS: [(Fault, u32); 6] = [
-    (Fault::Pause, 8),
+const HANGS: [(Fault, u32); 7] = [
+    (Fault::Pause, 6),
+    (Fault::Isolated, 2),
     (Fault::Held, 4),
     (Fault::Crash, 1),
     (Fault::Restart, 1),
@@ -172,6 +201,17 @@ const SHORT_CUTS: [(Fault, u32); 8] = [
 /// One node that is away in one way or another.
 const ONE_AWAY: [(Fault, u32); 3] = [(Fault::Crash, 2), (Fault::Pause, 2), (Fault::OneWay, 2)];
 
+/// Faults of a single node. None drops packets between running nodes: a stream with a gap would stay broken after the fault is over.
+const SINGLE_NODE: [(Fault, u32); 7] = [
+    (Fault::Pause, 10),
+    (Fault::Crash, 3),
+    (Fault::PowerLoss, 2),
+    (Fault::Restart, 1),
+    (Fault::Isolated, 3),
+    (Fault::Deaf, 2),
+    (Fault::DiskFull, 1),
+];
+
 impl Scenario {
     /// The scenario of a seed.
     #[must_use]
@@ -192,6 +232,7 @@ impl Scenario {
             nodes,
             quorums: Quorums { n, r, w, sloppy: rng.random_bool(0.7) },
             partitions: 16,
+            level: None,
             tick: Duration::from_millis(*pick(&mut rng, &[2, 5])),
             latency_max: Duration::from_millis(*pick(&mut rng, &[3, 10, 40])),
             commit_time: Duration::from_millis(*pick(&mut rng, &[1, 3, 15, 60])),
@@ -205,6 +246,14 @@ impl Scenario {
             operator_pause: Duration::from_millis(*pick(&mut rng, &[50, 250, 1000])),
             copy_bytes_per_second: *pick(&mut rng, &[4 << 10, 64 << 10, 64 << 20]),
             fault_lasts_max: Duration::from_secs(4),
+            request_timeout: Duration::from_secs(2),
+            replica_timeout: Duration::from_millis(500),
+            // A node answers within its request timeout, but a connection that is cut does not report that.
+            client_timeout: Duration::from_millis(2500),
+            clock_rates: std::array::from_fn(|_| *pick(&mut upkeep, &CLOCK_RATES)),
+            repair_pause: Limits::default().repair_pause,
+            one_at_a_time: false,
+            story: None,
             deletes_volumes: false,
             strikes: false,
             looks_back: false,
@@ -217,10 +266,42 @@ impl Scenario {
         scenario
     }
 
-    /// More than half of the seeds look more closely at something that is rare in the others.
+    /// Whether every read has to see the writes that were acknowledged before it started.
+    #[must_use]
+    pub fn reads_are_fresh(&self) -> bool {
+        !self.quorums.sloppy || self.one_at_a_time
+    }
+
+    /// The rate of a slot's wall clock. Where plain writes are ordered by it, it is kept right, as by NTP.
+    #[must_use]
+    pub fn wall_clock_rate(&self, slot: usize) -> ClockRate {
+        if self.looks_back { ClockRate::EXACT } else { self.clock_rates[slot] }
+    }
+
+    /// The case that the guarantees are written for: default quorums and timeouts, and one faulty node at a time.
+    fn focus_on_defaults(&mut self, rng: &mut StdRng) {
+        let Limits { request_timeout, replica_timeout, hint_pause, collect_pause, .. } = Limits::default();
+        (self.request_timeout, self.replica_timeout) = (request_timeout, replica_timeout);
+        (self.hint_pause, self.collect_pause) = (hint_pause, collect_pause);
+        self.quorums = Quorums::default();
+        self.nodes = *pick(rng, &[3, 4, 5, 5, 5]);
+        (self.one_at_a_time, self.looks_back, self.knows_ring) = (true, true, rng.random_bool(0.5));
+        self.faults = SINGLE_NODE.to_vec();
+        if rng.random_bool(0.5) {
+            self.faults.extend([(Fault::ScaleOut, 1), (Fault::ScaleIn, 1)]);
+        }
+        self.fault_lasts_max = Duration::from_millis(*pick(rng, &[1500, 3000]));
+        self.fault_pause = Duration::from_millis(300);
+        self.operator_pause = Duration::from_millis(100);
+        // Clients get the replies of a node that was paused.
+        self.client_timeout = request_timeout + self.fault_lasts_max;
+        (self.clients, self.keys, self.think_max) = (2, 4, Duration::from_millis(*pick(rng, &[40, 100])));
+    }
+
+    /// Most seeds focus on something that is rare in the others.
     fn focus(&mut self, rng: &mut StdRng) {
         match self.seed % 8 {
-            0 | 4 => {
+            0 => {
                 self.faults = LONG_CUTS.to_vec();
                 self.fault_lasts_max = Duration::from_secs(12);
             }
@@ -246,6 +327,7 @@ impl Scenario {
                     self.victim = Some(rng.random_range(0..self.nodes));
                 }
             }
+            4 | 5 => self.focus_on_defaults(rng),
             6 => {
                 self.faults = LONG_ABSENCES.to_vec();
                 self.fault_lasts_max = Duration::from_secs(6);
@@ -256,6 +338,8 @@ impl Scenario {
             }
             7 => {
                 self.faults = HANGS.to_vec();
+                // Rings that have not been raised after an upgrade repeat writes in another way.
+                self.level = (self.seed % 16 == 15).then_some(LEVEL_SINGLE_TIMESTAMP - 1);
                 self.looks_back = true;
                 let majority = self.quorums.n / 2 + 1;
                 self.quorums = Quorums { r: majority, w: majority, sloppy: false, ..self.quorums };

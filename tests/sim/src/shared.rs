@@ -4,6 +4,7 @@ use crate::answered;
 use crate::changes::{Change as Changed, Held};
 use crate::disk::{Disk, Habits};
 use crate::history::{Op, OpId};
+use crate::network::Network;
 use crate::oracle::Oracle;
 use crate::scenario::{SLOTS, Scenario, stream};
 use crate::trace::{self, Trace};
@@ -90,6 +91,8 @@ pub struct Shared {
     pub trace: Trace,
     /// UID of the cluster.
     pub cluster: Uuid,
+    /// All sockets and links.
+    pub network: Mutex<Network>,
     /// Places for nodes.
     pub slots: Mutex<Vec<Slot>>,
     /// How far each slot's wall clock is from the simulation's, in milliseconds.
@@ -101,6 +104,8 @@ pub struct Shared {
     pub wanted: Mutex<Wanted>,
     /// Whether the operator had nothing left to do when it last looked, and if not, what.
     pub settled: Mutex<Result<(), String>>,
+    /// When the operator last started a round in which every node answered and reached all its peers.
+    pub connected_at: Mutex<Duration>,
     /// How far the run is.
     pub phase: Mutex<Phase>,
     /// All operations.
@@ -115,7 +120,7 @@ pub struct Shared {
     pub oracle: Arc<Mutex<Oracle>>,
     /// What the operator has heard to be copied: by which incarnation, which partition, since which epoch.
     pub copied: Mutex<BTreeSet<(Uuid, u32, u64)>>,
-    /// Slots that have told of something new in it, for the power to be taken from them.
+    /// Slots that are to lose power in the next step.
     pub struck: Mutex<BTreeSet<usize>>,
     /// Volumes destroyed so far.
     pub disks_lost: AtomicU32,
@@ -151,6 +156,8 @@ impl Shared {
         Arc::new(Self {
             cluster: Uuid::from_u128(rng.random()),
             trace: Trace::new(talks),
+            network: Mutex::new(Network::new(stream(scenario.seed, 5), scenario.latency_max)),
+            connected_at: Mutex::default(),
             slots: Mutex::new(slots),
             skews_ms: (0..SLOTS).map(|_| AtomicI64::new(0)).collect(),
             highest_wall_ms: (0..SLOTS).map(|_| AtomicU64::new(0)).collect(),
@@ -241,7 +248,7 @@ impl Shared {
     /// The wall clock of a slot, in milliseconds since 1970.
     #[must_use]
     pub fn wall_ms(&self, slot: usize) -> u64 {
-        let elapsed = u64::try_from(trace::now().as_millis()).unwrap_or(u64::MAX);
+        let elapsed = self.scenario.wall_clock_rate(slot).millis_in(trace::now());
         let skew = self.skews_ms.get(slot).map_or(0, |skew| skew.load(Ordering::Relaxed));
         (WALL_AT_START_MS + elapsed).saturating_add_signed(skew)
     }
@@ -309,28 +316,18 @@ impl Shared {
         id
     }
 
-    /// What every volume has of a key, durably: objects and hints.
+    /// For each volume, the contexts of the object and the hints that it has of a key, durably.
     #[must_use]
-    pub fn copies(&self, key: &[u8]) -> Vec<Vec<Object>> {
+    pub fn seen_by_disks(&self, key: &[u8]) -> Vec<Vec<Context>> {
         let slots = self.slots.lock();
         let volumes = slots.iter().filter_map(|slot| slot.volume.as_ref());
         volumes
             .map(|volume| {
                 let mut objects = volume.disk.synced_under(Space::Data, 8, key);
                 objects.extend(volume.disk.synced_under(Space::Hints, 24, key));
-                objects.into_iter().filter_map(|object| Object::decode(object).ok()).collect()
+                objects.into_iter().filter_map(|object| Some(Object::decode(object).ok()?.context())).collect()
             })
             .collect()
-    }
-
-    /// Number of volumes that have seen, durably, all that a context covers.
-    #[must_use]
-    pub fn copies_covering(&self, key: &[u8], context: &Context) -> usize {
-        let covers = |object: &Object| {
-            let seen = object.context();
-            context.iter().all(|(actor, counter)| seen.get(actor) >= counter)
-        };
-        self.copies(key).iter().filter(|objects| objects.iter().any(covers)).count()
     }
 }
 

@@ -1,10 +1,11 @@
 //! What happened in a run, folded into one number: two runs of one seed are the same if their numbers are.
 
 use parking_lot::Mutex;
+use std::cell::Cell;
 use std::collections::hash_map::DefaultHasher;
 use std::hash::Hasher;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+use tokio::time::Instant;
 
 /// The trace of a run: every byte that crossed the network, every commit to a disk, every fault and every answer to a
 /// client goes in, with its time and in its order.
@@ -13,8 +14,12 @@ pub struct Trace {
     talks: bool,
 }
 
-/// Time of the step under way, for whoever acts between the hosts' turns.
-static STEP_NANOS: AtomicU64 = AtomicU64::new(0);
+thread_local! {
+    /// When the current step started.
+    static STEP_START: Cell<Duration> = const { Cell::new(Duration::ZERO) };
+    /// That time by the clock of the process that is running, if one is.
+    static STEP_START_BY_PROCESS: Cell<Option<Instant>> = const { Cell::new(None) };
+}
 
 struct State {
     // With fixed keys, unlike a HashMap's.
@@ -59,10 +64,21 @@ impl Trace {
 /// Simulated time since the beginning of the run.
 #[must_use]
 pub fn now() -> Duration {
-    turmoil::sim_elapsed().unwrap_or_else(|| Duration::from_nanos(STEP_NANOS.load(Ordering::Relaxed)))
+    step_start() + STEP_START_BY_PROCESS.get().map_or(Duration::ZERO, |start| start.elapsed())
 }
 
-/// Says how much time has passed at the beginning of a step.
-pub fn set_now(elapsed: Duration) {
-    STEP_NANOS.store(u64::try_from(elapsed.as_nanos()).unwrap_or(u64::MAX), Ordering::Relaxed);
+/// Simulated time at the start of the current step.
+#[must_use]
+pub fn step_start() -> Duration {
+    STEP_START.get()
+}
+
+/// Advances simulated time to the start of the next step.
+pub fn begin_step(start: Duration) {
+    STEP_START.set(start);
+}
+
+/// Within a step, time follows the clock of the running process, which shows `start` at the start of the step. `None`: none is running.
+pub fn follow_clock(start: Option<Instant>) {
+    STEP_START_BY_PROCESS.set(start);
 }

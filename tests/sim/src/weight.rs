@@ -1,13 +1,11 @@
 //! What an object weighs beside its values has a bound, however often nodes restart, slots change their leaders, and keys are written.
 
 use crate::check;
-use crate::client::HOST;
 use crate::host::NOTES_MAX;
 use crate::resp::{Connections, Reply};
 use crate::scenario::SLOTS;
 use crate::shared::Shared;
 use crate::trace;
-use crate::wire;
 use bytes::Bytes;
 use dynamo::object::Object;
 use std::sync::Arc;
@@ -42,7 +40,7 @@ pub async fn has_a_bound(shared: &Arc<Shared>, rests: impl AsyncFn() -> bool) {
         if !rests().await {
             return;
         }
-        let mut connections = Connections::new(wire::connector(shared, HOST));
+        let mut connections = Connections::new(shared);
         for &slot in slots.iter().cycle().take(WRITES * slots.len()) {
             for command in COMMANDS.iter().flat_map(|(_, commands)| *commands) {
                 let words: Vec<&[u8]> = command.iter().map(|word| word.as_bytes()).collect();

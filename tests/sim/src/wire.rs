@@ -1,74 +1,97 @@
-//! The network of a run: turmoil's sockets behind the node's seam, with every byte written to the trace.
+//! The simulated network behind the node's socket interface. Every byte that is sent goes into the trace.
 
+use crate::host::name;
+use crate::network::{Address, SocketId};
+use crate::scenario::SLOTS;
 use crate::shared::Shared;
 use annulus_node::net::{BoxedIo, Connector, Incoming, Io};
+use std::future::poll_fn;
 use std::io;
-use std::net::Ipv4Addr;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use turmoil::net::{TcpListener, TcpStream};
 
-/// Opens connections from the host with this number.
+/// Opens connections from the host with this number to nodes.
 #[must_use]
-pub fn connector(shared: &Arc<Shared>, host: u64) -> Connector {
+pub fn connector(shared: &Arc<Shared>, host: usize) -> Connector {
     let shared = shared.clone();
     Arc::new(move |address: String| {
         let shared = shared.clone();
         Box::pin(async move {
-            let stream = TcpStream::connect(address.as_str()).await?;
-            Ok(BoxedIo::new(Traced { stream, shared, host }))
+            let address = resolve(&address).ok_or(io::ErrorKind::NotFound)?;
+            let socket = shared.network.lock().connect(host, address);
+            let stream = Stream { shared: shared.clone(), socket };
+            poll_fn(|cx| shared.network.lock().poll_connected(socket, cx)).await?;
+            Ok(BoxedIo::new(stream))
         })
     })
 }
 
-/// Takes connections at a port of the host with this number.
-///
-/// # Errors
-/// When the port is in use.
-pub async fn incoming(shared: &Arc<Shared>, host: u64, port: u16) -> io::Result<Incoming> {
-    let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await?;
-    let shared = shared.clone();
-    Ok(Box::pin(futures::stream::unfold(listener, move |listener| {
-        let shared = shared.clone();
-        async move {
-            let accepted = listener.accept().await;
-            let accepted = accepted.map(|(stream, _)| BoxedIo::new(Traced { stream, shared, host }));
-            Some((accepted, listener))
-        }
-    })))
+/// Accepts connections at a port of the host with this number.
+#[must_use]
+pub fn incoming(shared: &Arc<Shared>, host: usize, port: u16) -> Incoming {
+    shared.network.lock().listen((host, port));
+    Box::pin(Listener { shared: shared.clone(), address: (host, port) })
 }
 
-/// A stream whose host's writes go to the trace.
-struct Traced {
-    stream: TcpStream,
+fn resolve(address: &str) -> Option<Address> {
+    let (host, port) = address.rsplit_once(':')?;
+    Some(((0..SLOTS).find(|&slot| name(slot) == host)?, port.parse().ok()?))
+}
+
+struct Listener {
     shared: Arc<Shared>,
-    host: u64,
+    address: Address,
 }
 
-impl Io for Traced {}
+impl futures::Stream for Listener {
+    type Item = io::Result<BoxedIo>;
 
-impl AsyncRead for Traced {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_read(cx, buf)
+    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let socket = ready!(self.shared.network.lock().poll_accept(self.address, cx));
+        Poll::Ready(Some(Ok(BoxedIo::new(Stream { shared: self.shared.clone(), socket }))))
     }
 }
 
-impl AsyncWrite for Traced {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        let written = Pin::new(&mut self.stream).poll_write(cx, buf);
-        if let Poll::Ready(Ok(bytes)) = &written {
-            self.shared.trace.note(b'w', self.host, &buf[..*bytes]);
-        }
-        written
+impl Drop for Listener {
+    fn drop(&mut self) {
+        self.shared.network.lock().stop_listening(self.address);
+    }
+}
+
+struct Stream {
+    shared: Arc<Shared>,
+    socket: SocketId,
+}
+
+impl Io for Stream {}
+
+impl AsyncRead for Stream {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        self.shared.network.lock().poll_read(self.socket, cx, buf)
+    }
+}
+
+impl AsyncWrite for Stream {
+    fn poll_write(self: Pin<&mut Self>, _: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        self.shared.network.lock().write(self.socket, buf)?;
+        self.shared.trace.note(b'w', self.socket, buf);
+        Poll::Ready(Ok(buf.len()))
     }
 
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(cx)
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
     }
 
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(cx)
+    fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.shared.network.lock().shut_down(self.socket);
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl Drop for Stream {
+    fn drop(&mut self) {
+        self.shared.network.lock().close(self.socket);
     }
 }

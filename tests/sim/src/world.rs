@@ -4,12 +4,12 @@ use crate::alone;
 use crate::answered;
 use crate::changes;
 use crate::check;
-use crate::client::{self, Client};
+use crate::client::Client;
 use crate::host;
-use crate::links::CLIENTS_NAME;
+use crate::links::CLIENTS;
 use crate::nemesis::Nemesis;
-use crate::operator;
-use crate::scenario::{Fault, SLOTS, Scenario};
+use crate::scenario::{Fault, Scenario, stream};
+use crate::scheduler::{ClockRate, Scheduler};
 use crate::shared::{Finding, Phase, Shared};
 use crate::trace;
 use crate::weight;
@@ -35,6 +35,8 @@ const REPAIR_TIME: Duration = Duration::from_secs(3);
 const CHANGING_CLIENTS: u64 = 3;
 /// Clients that look at what became of answered writes, in runs that have them.
 const CLIENTS_LOOKING_BACK: u64 = 6;
+/// Number of the client that reads and writes after the faults.
+const CHECKING_CLIENT: u64 = 200;
 
 static PANICS: AtomicU32 = AtomicU32::new(0);
 
@@ -63,100 +65,88 @@ pub struct Outcome {
     pub faults: BTreeMap<Fault, u32>,
 }
 
-/// Runs a seed. `talks`: tells on standard error what happens.
+/// Runs a scenario. `talks`: tells on standard error what happens.
 #[must_use]
-pub fn run(seed: u64, talks: bool) -> Outcome {
-    let scenario = Scenario::of(seed);
+pub fn run(scenario: Scenario, talks: bool) -> Outcome {
     let shared = Shared::new(scenario, talks);
     shared.trace.say(|| format!("{:?}", shared.scenario));
     count_panics();
-    let mut sim = build(&shared);
-    let mut nemesis = Nemesis::new(&shared);
-    loop {
-        trace::set_now(sim.elapsed());
-        nemesis.step(&mut sim);
-        match sim.step() {
-            Ok(false) => {}
-            Ok(true) => break,
-            Err(error) => {
-                shared.find("run-ends", error.to_string());
-                break;
-            }
-        }
-        if !shared.findings().is_empty() {
-            break;
-        }
+    let mut nemesis = Nemesis::new(&shared, Scheduler::new(stream(shared.scenario.seed, 6)));
+    if let Err(error) = step_to_the_end(&shared, &mut nemesis) {
+        shared.find("run-ends", format!("{error:#}"));
     }
     if PANICS.load(Ordering::Relaxed) > 0 {
         shared.find("no-panic", String::from("a task has panicked"));
     }
-    outcome(&shared, sim.elapsed(), nemesis.counts)
+    outcome(&shared, trace::now(), std::mem::take(&mut nemesis.counts))
 }
 
-fn build(shared: &Arc<Shared>) -> turmoil::Sim<'static> {
-    let scenario = &shared.scenario;
-    let mut sim = turmoil::Builder::new()
-        .rng_seed(scenario.seed)
-        .tick_duration(scenario.tick)
-        .simulation_duration(RUN_MAX)
-        .min_message_latency(Duration::ZERO)
-        .max_message_latency(scenario.latency_max)
-        .tcp_capacity(16 << 10)
-        .enable_random_order()
-        .build();
-    for slot in 0..SLOTS {
-        let shared = shared.clone();
-        sim.host(host::name(slot), move || host::run(shared.clone(), slot));
+fn step_to_the_end(shared: &Arc<Shared>, nemesis: &mut Nemesis) -> anyhow::Result<()> {
+    nemesis.scheduler.start(CLIENTS, ClockRate::EXACT, drive(shared.clone()))?;
+    while nemesis.scheduler.is_running(CLIENTS) && shared.findings().is_empty() {
+        anyhow::ensure!(trace::now() < RUN_MAX, "the run has not ended after {RUN_MAX:?}");
+        nemesis.step()?;
+        shared.network.lock().deliver();
+        nemesis.scheduler.step(shared.scenario.tick)?;
     }
-    {
-        let shared = shared.clone();
-        sim.host(operator::NAME, move || operator::run(shared.clone()));
-    }
-    sim.client(CLIENTS_NAME, drive(shared.clone()));
-    sim
+    Ok(())
 }
 
 /// Leads through the phases.
-async fn drive(shared: Arc<Shared>) -> turmoil::Result {
+async fn drive(shared: Arc<Shared>) -> anyhow::Result<()> {
     while shared.phase() == Phase::Start {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
+    match shared.scenario.story {
+        Some(story) => story.play(&shared).await?,
+        None => chaos(&shared).await?,
+    }
+    if comes_to_rest(&shared).await {
+        check_everything(&shared).await;
+    }
+    Ok(())
+}
+
+/// Runs the clients while there are faults.
+async fn chaos(shared: &Arc<Shared>) -> anyhow::Result<()> {
     let mut clients: Vec<_> = (0..shared.scenario.clients as u64)
-        .map(|number| tokio::spawn(Client::new(&shared, number).work()))
+        .map(|number| tokio::task::spawn_local(Client::new(shared, number).work()))
         .collect();
-    let changing = (1..=CHANGING_CLIENTS).map(|number| changes::Client::new(&shared, number).work());
-    clients.extend(changing.map(tokio::spawn));
+    let changing = (1..=CHANGING_CLIENTS).map(|number| changes::Client::new(shared, number).work());
+    clients.extend(changing.map(tokio::task::spawn_local));
     if shared.scenario.looks_back {
-        let looking_back = (1..=CLIENTS_LOOKING_BACK).map(|number| answered::Client::new(&shared, number).work());
-        clients.extend(looking_back.map(tokio::spawn));
+        let looking_back = (1..=CLIENTS_LOOKING_BACK).map(|number| answered::Client::new(shared, number).work());
+        clients.extend(looking_back.map(tokio::task::spawn_local));
     }
     let until = trace::now() + shared.scenario.chaos;
     while trace::now() < until {
         tokio::time::sleep(DURABILITY_PAUSE).await;
-        check::still_durable(&shared);
+        check::still_durable(shared);
+        check::lists_hold_writes(shared);
     }
     shared.enter(Phase::Healing);
     for client in clients {
         client.await?;
     }
-    if !comes_to_rest(&shared).await {
-        return Ok(());
-    }
+    Ok(())
+}
+
+async fn check_everything(shared: &Arc<Shared>) {
     shared.enter(Phase::Checking);
-    check::still_durable(&shared);
-    write_by_everyone(&shared).await;
-    read_everything(&shared).await;
-    changes::read_everything(&shared).await;
-    answered::read_everything(&shared).await;
+    check::still_durable(shared);
+    check::lists_hold_writes(shared);
+    write_by_everyone(shared).await;
+    read_everything(shared).await;
+    changes::read_everything(shared).await;
+    answered::read_everything(shared).await;
     tokio::time::sleep(REPAIR_TIME).await;
-    check::at_the_end(&shared);
-    if shared.scenario.seed.is_multiple_of(4) {
-        alone::spreads(&shared).await;
+    check::at_the_end(shared);
+    if shared.scenario.seed.is_multiple_of(4) && shared.scenario.story.is_none() {
+        alone::spreads(shared).await;
     }
     if shared.scenario.looks_back && shared.scenario.seed % 16 == 7 {
-        weight::has_a_bound(&shared, async || comes_to_rest(&shared).await).await;
+        weight::has_a_bound(shared, async || comes_to_rest(shared).await).await;
     }
-    Ok(())
 }
 
 async fn comes_to_rest(shared: &Arc<Shared>) -> bool {
@@ -185,7 +175,7 @@ fn stored(shared: &Shared) -> String {
     let slots = shared.slots.lock();
     let each = slots.iter().enumerate().filter_map(|(slot, place)| {
         let disk = &place.volume.as_ref()?.disk;
-        let [objects, hints] = [Space::Data, Space::Hints].map(|space| disk.all_synced(space).len());
+        let [objects, hints] = [Space::Data, Space::Hints].map(|space| disk.synced_len(space));
         Some(format!("{} {objects} objects, {hints} hints", host::name(slot)))
     });
     each.collect::<Vec<_>>().join("; ")
@@ -194,7 +184,7 @@ fn stored(shared: &Shared) -> String {
 /// Has every node coordinate a write of a new key.
 async fn write_by_everyone(shared: &Arc<Shared>) {
     let slots = shared.wanted_slots();
-    let mut client = Client::new(shared, client::HOST);
+    let mut client = Client::new(shared, CHECKING_CLIENT);
     for slot in slots {
         for number in 0..4 {
             let key = Bytes::from(format!("probe-{slot}-{number}"));
@@ -210,7 +200,7 @@ async fn write_by_everyone(shared: &Arc<Shared>) {
 async fn read_everything(shared: &Arc<Shared>) {
     let keys: BTreeSet<Bytes> = shared.history.lock().iter().map(|op| op.key.clone()).collect();
     let slots = shared.wanted_slots();
-    let mut client = Client::new(shared, client::HOST);
+    let mut client = Client::new(shared, CHECKING_CLIENT);
     for key in keys {
         if client.read_fully(&key, &slots).await.is_none() {
             shared.find("serves-when-healed", format!("{key:?} cannot be read from all replicas"));

@@ -17,9 +17,10 @@ fn run(seed: u64) -> String {
 
 #[test]
 fn three_seeds_replay_bit_for_bit() {
-    let seeds = 1..=3;
-    let lines: Vec<String> = seeds.clone().map(run).collect();
-    for (seed, first) in seeds.zip(&lines) {
+    // Any faults, broken links, and paused nodes.
+    let seeds = [1, 3, 5];
+    let lines = seeds.map(run);
+    for (seed, first) in seeds.into_iter().zip(&lines) {
         assert_eq!(run(seed), *first);
     }
     let traces: BTreeSet<&str> = lines.iter().filter_map(|line| line.split_whitespace().nth(1)).collect();

@@ -1,9 +1,10 @@
 //! Whether what a read shows may still be there.
 
-use super::{Command, FLUSHED, History, Request, item_of, value_of};
+use super::{Command, FLUSHED, History, Request, item_of, origin_of, parse, value_of};
 use crate::changes::Told;
 use crate::check::copies_of_holders;
 use crate::shared::Shared;
+use crate::trace;
 use bytes::Bytes;
 use dynamo::object::Object;
 use std::collections::BTreeMap;
@@ -16,9 +17,15 @@ const WRITE_MAX: Duration = Duration::from_millis(500);
 
 /// Looks at a number that a read has shown which began at this time; 0: there was none.
 pub fn number(shared: &Shared, key: &Bytes, shown: u64, began: Duration) {
-    let history = shared.answered.lock();
+    let mut history = shared.answered.lock();
+    if let Some(set) = origin_of(shown).and_then(|origin| history.requests.get_mut(origin)) {
+        set.shown.get_or_insert(trace::now());
+    }
     let requests = of_key(&history.requests, key);
-    if let Some(what) = returned(&requests, shown, began).or_else(|| outlived(&requests, shown, began)) {
+    let what = returned(&requests, shown, began).or_else(|| outlived(&requests, shown, began));
+    // Without a majority, plain writes and transactions are ordered by their timestamps.
+    let what = what.or_else(|| superseded(&requests, shown, began).filter(|_| shared.scenario.one_at_a_time));
+    if let Some(what) = what {
         let what = format!("at {:.3} {key:?} shows {shown:#x}: {what}", began.as_secs_f64());
         for (slot, copy) in copies_of_holders(shared, key) {
             shared.trace.say(|| format!("n-{slot} has {:?}", copy.map(Object::decode)));
@@ -120,6 +127,24 @@ fn outlived(requests: &[(usize, &Request)], shown: u64, began: Duration) -> Opti
     Some(format!("{} was deleted by {}", describe(number, set), describe(flush, flushed)))
 }
 
+/// Why a number is stale, if its key is linearizable. The `SET` that it comes from had taken effect before another plain write started,
+/// or an `INCR` has counted on from it; and that other command had taken effect before the read started.
+fn superseded(requests: &[(usize, &Request)], shown: u64, began: Duration) -> Option<String> {
+    let origin = origin_of(shown)?;
+    let &(_, set) = requests.iter().find(|(number, _)| *number == origin)?;
+    let supersedes = |request: &Request| match (&request.command, &request.told) {
+        (Command::Set | Command::Delete, _) => set.took_effect_by().is_some_and(|by| by < request.began),
+        (Command::Increment, Told::Done(answer)) => {
+            parse(answer).is_some_and(|answer| answer > shown && origin_of(answer) == Some(origin))
+        }
+        _ => false,
+    };
+    let is_over = |request: &Request| request.took_effect_by().is_some_and(|by| by < began);
+    let &(number, later) = requests.iter().find(|(_, request)| is_over(request) && supersedes(request))?;
+    let (set, first_shown, later) = (describe(origin, set), set.shown, describe(number, later));
+    Some(format!("{set}, first shown at {first_shown:?}, was superseded by {later}"))
+}
+
 /// Why a number cannot be there when a read begins: all writes that may have left it were answered before others began that were
 /// answered, too.
 fn returned(requests: &[(usize, &Request)], shown: u64, began: Duration) -> Option<String> {
@@ -198,6 +223,7 @@ mod tests {
             began: Duration::from_millis(at * 1000),
             ended: Some(Duration::from_millis(at * 1000 + 900)),
             told: answer.clone().map_or(Told::Unsure, |answer| Told::Done(answer.into())),
+            shown: None,
         };
         (1..).zip(all).map(request).collect()
     }
@@ -228,6 +254,32 @@ mod tests {
         assert!(may_show(value_of(3), 9), "what was not answered may come at any time");
         assert!(may_show(0, 9) && !may_show(second + 1, 9), "deleted");
         assert!(!may_show(77, 9), "nothing has written that");
+    }
+
+    #[test]
+    fn a_write_takes_effect_once_however_late_it_is_acknowledged() {
+        let first = value_of(0);
+        let is_stale = |later: (Command, Option<String>), shown_at: Option<u64>, shown| {
+            let mut requests = after_each_other(&[(Command::Set, answer("1")), later]);
+            requests[0].ended = Some(Duration::from_secs(5));
+            requests[0].shown = shown_at.map(Duration::from_millis);
+            superseded(&requests.iter().enumerate().collect::<Vec<_>>(), shown, Duration::from_secs(6)).is_some()
+        };
+        let (set, increment) = ((Command::Set, answer("1")), (Command::Increment, Some((first + 1).to_string())));
+        assert!(is_stale(set.clone(), Some(1500), first), "it was read before the second write started");
+        assert!(is_stale(set.clone(), Some(1500), first + 1), "an increment does not undo the second write");
+        assert!(!is_stale(set.clone(), Some(2500), first) && !is_stale(set, None, first), "concurrent");
+        assert!(!is_stale((Command::Set, None), Some(1500), first), "the second write may have failed");
+        assert!(is_stale(increment.clone(), None, first) && !is_stale(increment, None, first + 1));
+    }
+
+    #[test]
+    fn reads_do_not_go_back_while_a_write_is_in_flight() {
+        let mut requests = after_each_other(&[(Command::Set, answer("1")), (Command::Set, None)]);
+        requests[1].shown = Some(Duration::from_secs(3));
+        let requests: Vec<_> = requests.iter().enumerate().collect();
+        let is_stale = |second| superseded(&requests, value_of(0), Duration::from_secs(second)).is_some();
+        assert!(!is_stale(2) && is_stale(4));
     }
 
     #[test]

@@ -1,12 +1,13 @@
 //! Clients that write one after the other through any node, and look at once at what is there.
 
-use super::{Command, FLUSHED, Request, check, item_of, value_of};
+use super::{Command, FLUSHED, Request, check, item_of, parse, value_of};
 use crate::changes::Told;
 use crate::resp::{Connections, Reply};
 use crate::scenario::{pick, stream};
 use crate::shared::{Phase, Shared};
-use crate::{client, trace, wire};
+use crate::trace;
 use bytes::Bytes;
+use futures::FutureExt;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use std::collections::BTreeSet;
@@ -15,6 +16,8 @@ use std::time::Duration;
 
 /// Until what was left half way has arrived.
 const MOVED_MAX: Duration = Duration::from_secs(30);
+/// With one faulty node at a time, a client that waits for longer is replaced. Otherwise all would soon be waiting for that node.
+const REPLACED_AFTER: Duration = Duration::from_millis(250);
 
 /// One client, with its connections.
 pub struct Client {
@@ -31,23 +34,87 @@ impl Client {
     pub fn new(shared: &Arc<Shared>, number: u64) -> Self {
         Self {
             rng: stream(shared.scenario.seed, 2000 + number),
-            connections: Connections::new(wire::connector(shared, client::HOST + 200 + number)),
-            elsewhere: Connections::new(wire::connector(shared, client::HOST + 200 + number)),
+            connections: Connections::new(shared),
+            elsewhere: Connections::new(shared),
             shared: shared.clone(),
         }
     }
 
     /// Works until the chaos is over.
     pub async fn work(mut self) {
-        while self.shared.phase() == Phase::Chaos {
-            let slot = *pick(&mut self.rng, &self.shared.wanted_slots());
-            self.step(slot).await;
-            let pause = self.shared.scenario.think_max.mul_f64(self.rng.random::<f64>());
-            tokio::time::sleep(pause).await;
+        let shared = self.shared.clone();
+        let replaced_after = if shared.scenario.one_at_a_time { REPLACED_AFTER } else { Duration::MAX };
+        let mut waiting = Vec::new();
+        while shared.phase() == Phase::Chaos {
+            let (slot, successor) = (self.any_slot(), self.another());
+            let mut step = tokio::task::spawn_local(async move {
+                self.step(slot).await;
+                self
+            });
+            self = match tokio::time::timeout(replaced_after, &mut step).await {
+                Ok(client) => client.unwrap_or(successor),
+                Err(_) => {
+                    waiting.push(step);
+                    successor
+                }
+            };
+            tokio::time::sleep(shared.scenario.think_max.mul_f64(self.rng.random::<f64>())).await;
+        }
+        futures::future::join_all(waiting).await;
+    }
+
+    fn any_slot(&mut self) -> usize {
+        *pick(&mut self.rng, &self.shared.wanted_slots())
+    }
+
+    fn another(&mut self) -> Self {
+        Self::new(&self.shared, self.rng.random::<u32>().into())
+    }
+
+    /// A new client that has waited for up to the duration of a write, and the node that it asks.
+    fn racer(&mut self) -> impl Future<Output = (Self, usize)> + use<> {
+        let scenario = &self.shared.scenario;
+        let delay = ((scenario.tick + scenario.commit_time) * 3).mul_f64(self.rng.random::<f64>());
+        let racer = (self.another(), self.any_slot());
+        tokio::time::sleep(delay).map(|()| racer)
+    }
+
+    /// Races the first transaction of a new key with a plain write.
+    async fn race_first_transaction(&mut self, slot: usize) {
+        let key = Bytes::from(format!("raced-{}", self.rng.random::<u32>()));
+        self.write(slot, key.clone(), Command::Set).await;
+        let races = [Command::Increment, Command::Set].map(|command| {
+            let key = key.clone();
+            self.racer().then(async |(mut racer, slot)| racer.write(slot, key, command).await)
+        });
+        futures::future::join_all(races).await;
+        self.read_number(slot, &key).await;
+    }
+
+    /// Races two `MSET` of two new keys in one hash slot. The same command has to win for both keys.
+    async fn race_msets(&mut self, slot: usize) {
+        let tag = self.rng.random::<u32>();
+        let [a, b] = ["a", "b"].map(|name| format!("{{pair-{tag}}}{name}"));
+        let (a, b) = (a.as_bytes(), b.as_bytes());
+        let races = [b"1", b"2"].map(|value| {
+            self.racer()
+                .then(async |(mut racer, slot)| racer.connections.call(slot, &[b"MSET", a, value, b, value]).await)
+        });
+        let replies = futures::future::join_all(races).await;
+        if replies.iter().all(|reply| matches!(reply, Some(Reply::Line(_))))
+            && let Some(Reply::Array(values)) = self.connections.call(slot, &[b"MGET", a, b]).await
+            && values.first() != values.last()
+        {
+            self.shared.find("one-step", format!("after two acknowledged MSET, pair-{tag} holds {values:?}"));
         }
     }
 
     async fn step(&mut self, slot: usize) {
+        match self.shared.scenario.one_at_a_time.then(|| self.rng.random_range(0..100)) {
+            Some(0..4) => return self.race_first_transaction(slot).await,
+            Some(4..8) => return self.race_msets(slot).await,
+            _ => {}
+        }
         if self.rng.random_bool(0.3) {
             return self.step_elsewhere(slot).await;
         }
@@ -125,6 +192,7 @@ impl Client {
                 began,
                 ended: None,
                 told: Told::Unsure,
+                shown: None,
             });
             requests.len() - 1
         };
@@ -201,10 +269,6 @@ fn taken_by(key: &Bytes, request: usize) -> Bytes {
 fn is_list(key: &Bytes) -> bool {
     let key = String::from_utf8_lossy(key);
     ["jobs", "taken", "moved"].iter().any(|name| key.contains(name))
-}
-
-fn parse(number: &Bytes) -> Option<u64> {
-    std::str::from_utf8(number).ok()?.parse().ok()
 }
 
 /// Reads every key from all its replicas, when everything is at rest. Again if items are missing: a node that ended may have left

@@ -50,6 +50,8 @@ pub struct Request {
     pub ended: Option<Duration>,
     /// The answer.
     pub told: Told,
+    /// When a reply first showed the value that this `SET` has written, or one that was counted on from it.
+    pub shown: Option<Duration>,
 }
 
 /// What clients have asked for, and what lists held in the end.
@@ -66,6 +68,12 @@ impl Request {
     fn answered_before(&self, time: Duration) -> bool {
         matches!(self.told, Told::Done(_)) && self.ended.is_some_and(|ended| ended < time)
     }
+
+    /// The earliest time at which a client knew that it had taken effect.
+    fn took_effect_by(&self) -> Option<Duration> {
+        let acknowledged = self.ended.filter(|_| matches!(self.told, Told::Done(_)));
+        acknowledged.into_iter().chain(self.shown).min()
+    }
 }
 
 /// Whether a key, as it is stored, is of the database that clients flush.
@@ -78,6 +86,15 @@ pub fn is_flushed(stored: &[u8]) -> bool {
 #[must_use]
 pub fn value_of(request: usize) -> u64 {
     (request as u64 + 1) << 20
+}
+
+/// The request whose `SET` a number comes from. `None`: it was counted on from nothing.
+fn origin_of(number: u64) -> Option<usize> {
+    usize::try_from(number >> 20).ok()?.checked_sub(1)
+}
+
+fn parse(number: &Bytes) -> Option<u64> {
+    std::str::from_utf8(number).ok()?.parse().ok()
 }
 
 /// The item that `RPUSH` adds.

@@ -9,12 +9,12 @@ use std::time::Duration;
 /// Most commands of which each may count or not; beyond that there are too many sums to look through.
 const FREE_MAX: usize = 26;
 
-/// Looks at what a read has shown that began at this time. Without fallbacks, reads see what was acknowledged before.
+/// Looks at what a read has shown that began at this time. Fresh reads see what was acknowledged before.
 pub fn read(shared: &Shared, key: &Bytes, held: &Held, began: Duration) {
-    if shared.scenario.quorums.sloppy {
+    if !shared.scenario.reads_are_fresh() {
         return;
     }
-    let changes = shared.changes.lock().clone();
+    let changes = shared.changes.lock();
     let changes: Vec<&Change> = changes.iter().filter(|change| change.key == *key).collect();
     let what = match held {
         Held::Value(value) => counted(&increments(&changes), value.as_ref(), Some(began)),
@@ -44,7 +44,7 @@ pub fn balance(shared: &Shared, key: &Bytes, both: &[Bytes], began: Duration) {
         shared
             .find("one-step", format!("a transaction at {began:?} has seen half of another: {both:?} at {key:?}"));
     }
-    let changes = shared.changes.lock().clone();
+    let changes = shared.changes.lock();
     let changes: Vec<&Change> = changes.iter().filter(|change| change.key == *key).collect();
     if let Some(what) = counted(&increments(&changes), both.first(), Some(began)) {
         shared.find("transactions-in-order", format!("{key:?} at {began:?}: {what}; {}", told(&changes)));

@@ -4,7 +4,7 @@ use super::{Change, Command, Held, Told, check, value_of};
 use crate::resp::{Connections, Reply};
 use crate::scenario::{pick, stream};
 use crate::shared::{Phase, Shared};
-use crate::{client, trace, wire};
+use crate::trace;
 use bytes::Bytes;
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -42,7 +42,7 @@ impl Client {
     pub fn new(shared: &Arc<Shared>, number: u64) -> Self {
         Self {
             rng: stream(shared.scenario.seed, 1000 + number),
-            connections: Connections::new(wire::connector(shared, client::HOST + 100 + number)),
+            connections: Connections::new(shared),
             shared: shared.clone(),
             known: BTreeMap::new(),
         }

@@ -1,0 +1,182 @@
+//! Runs the process of each host on a tokio runtime of its own, whose clock advances only when the scheduler says so.
+//!
+//! That lets each monotonic clock run at its own rate, and lets a process be frozen as by `SIGSTOP`: no task runs and no timer fires,
+//! and when the process resumes its clock shows all the time that has passed.
+
+use crate::links::HOSTS;
+use crate::trace;
+use anyhow::Context;
+use futures::FutureExt;
+use rand::rngs::StdRng;
+use rand::seq::SliceRandom;
+use std::time::Duration;
+use tokio::runtime::{Builder, LocalOptions, LocalRuntime};
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, advance, sleep_until};
+
+/// The rate of a clock: the milliseconds that it advances in a second.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ClockRate(pub u32);
+
+impl ClockRate {
+    /// The rate of the simulation's own time.
+    pub const EXACT: Self = Self(1000);
+
+    /// The milliseconds that the clock advances in this time.
+    #[must_use]
+    pub fn millis_in(self, time: Duration) -> u64 {
+        u64::try_from(time.as_millis()).unwrap_or(u64::MAX).saturating_mul(u64::from(self.0)) / 1000
+    }
+}
+
+/// The processes, by the numbers of their hosts.
+pub struct Scheduler {
+    processes: [Option<Process>; HOSTS],
+    rng: StdRng,
+}
+
+struct Process {
+    main: JoinHandle<anyhow::Result<()>>,
+    runtime: LocalRuntime,
+    rate: ClockRate,
+    /// When the process started, in the simulation's time and by its own clock.
+    started: (Duration, Instant),
+    is_frozen: bool,
+}
+
+impl Scheduler {
+    /// No process runs yet. `rng` decides in which order they run in each step.
+    #[must_use]
+    pub fn new(rng: StdRng) -> Self {
+        Self { processes: Default::default(), rng }
+    }
+
+    /// Starts a process, after killing the one that the host has.
+    ///
+    /// # Errors
+    /// When tokio cannot create a runtime.
+    pub fn start(
+        &mut self,
+        host: usize,
+        rate: ClockRate,
+        main: impl Future<Output = anyhow::Result<()>> + 'static,
+    ) -> std::io::Result<()> {
+        self.kill(host);
+        let runtime =
+            Builder::new_current_thread().enable_time().start_paused(true).build_local(LocalOptions::default())?;
+        let started = (trace::now(), runtime.block_on(async { Instant::now() }));
+        let main = runtime.spawn_local(main);
+        self.processes[host] = Some(Process { main, runtime, rate, started, is_frozen: false });
+        Ok(())
+    }
+
+    /// Drops all tasks of a host's process, which closes its sockets.
+    pub fn kill(&mut self, host: usize) {
+        self.processes[host] = None;
+    }
+
+    /// Freezes or resumes the process of a host.
+    pub fn set_frozen(&mut self, host: usize, is_frozen: bool) {
+        if let Some(process) = &mut self.processes[host] {
+            process.is_frozen = is_frozen;
+        }
+    }
+
+    /// Whether a host has a process, frozen or not.
+    #[must_use]
+    pub fn is_running(&self, host: usize) -> bool {
+        self.processes[host].is_some()
+    }
+
+    /// Runs each process that is not frozen for `tick`, and advances the simulation's time by that.
+    ///
+    /// # Errors
+    /// When a process has exited with an error or a panic.
+    pub fn step(&mut self, tick: Duration) -> anyhow::Result<()> {
+        let now = trace::now();
+        let mut order: [usize; HOSTS] = std::array::from_fn(|host| host);
+        order.shuffle(&mut self.rng);
+        for host in order {
+            let Some(process) = self.processes[host].as_mut().filter(|process| !process.is_frozen) else {
+                continue;
+            };
+            process.run(now, now + tick);
+            if process.main.is_finished()
+                && let Some(exit) = (&mut process.main).now_or_never()
+            {
+                self.kill(host);
+                exit?.with_context(|| format!("host {host}"))?;
+            }
+        }
+        trace::begin_step(now + tick);
+        Ok(())
+    }
+}
+
+impl Process {
+    fn run(&self, from: Duration, until: Duration) {
+        let (started, origin) = self.started;
+        let [from, until] =
+            [from, until].map(|time| origin + Duration::from_millis(self.rate.millis_in(time - started)));
+        trace::follow_clock(Some(from));
+        self.runtime.block_on(async {
+            let frozen_for = from.saturating_duration_since(Instant::now());
+            if !frozen_for.is_zero() {
+                advance(frozen_for).await;
+            }
+            sleep_until(until).await;
+        });
+        trace::follow_clock(None);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::scenario::stream;
+    use std::cell::RefCell;
+    use std::rc::Rc;
+
+    /// When a process woke up, in milliseconds of the simulation and of its own clock.
+    type Wakeups = Rc<RefCell<Vec<(u128, u128)>>>;
+
+    /// Starts a process that sleeps for a second, again and again.
+    fn sleeper(rate: ClockRate) -> (Scheduler, Wakeups) {
+        let (mut scheduler, wakeups) = (Scheduler::new(stream(1, 1)), Wakeups::default());
+        let recorded = wakeups.clone();
+        let main = async move {
+            let origin = Instant::now();
+            loop {
+                tokio::time::sleep(Duration::from_secs(1)).await;
+                recorded.borrow_mut().push((trace::now().as_millis(), origin.elapsed().as_millis()));
+            }
+        };
+        scheduler.start(0, rate, main).unwrap();
+        (scheduler, wakeups)
+    }
+
+    fn run_until(scheduler: &mut Scheduler, millis: u128) {
+        while trace::now().as_millis() < millis {
+            scheduler.step(Duration::from_millis(5)).unwrap();
+        }
+    }
+
+    #[test]
+    fn timers_follow_the_rate_of_their_clock() {
+        let (mut scheduler, wakeups) = sleeper(ClockRate(800));
+        run_until(&mut scheduler, 3000);
+        assert_eq!(*wakeups.borrow(), [(1250, 1000), (2500, 2000)]);
+    }
+
+    #[test]
+    fn timers_of_a_frozen_process_fire_when_it_resumes() {
+        let (mut scheduler, wakeups) = sleeper(ClockRate::EXACT);
+        run_until(&mut scheduler, 500);
+        scheduler.set_frozen(0, true);
+        run_until(&mut scheduler, 3500);
+        assert_eq!(*wakeups.borrow(), []);
+        scheduler.set_frozen(0, false);
+        run_until(&mut scheduler, 4600);
+        assert_eq!(*wakeups.borrow(), [(3500, 3500), (4500, 4500)]);
+    }
+}

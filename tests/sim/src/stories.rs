@@ -1,0 +1,365 @@
+//! Directed runs: each story sets up a situation that random faults reach too rarely, and the usual checkers judge it.
+//!
+//! Anti-entropy is off and hints are delivered late, so neither can make up for a copy that a ring change has lost.
+
+use crate::check;
+use crate::client::Client;
+use crate::history::{Kind, Outcome};
+use crate::links::{CLIENTS, Effect, FaultId, OPERATOR, hosts_below};
+use crate::scenario::Scenario;
+use crate::shared::{Phase, Shared};
+use crate::trace;
+use annulus_node::replica::storage_key;
+use annulus_node::ring_state::RING_KEY;
+use annulus_node::storage::{Change, Engine, Space};
+use anyhow::{Context as _, Result, bail, ensure};
+use bytes::Bytes;
+use dynamo::hlc::Hlc;
+use dynamo::object::{Actor, Context, Object, Payload, Value};
+use dynamo::ring::{MemberState, Phase as Move, Quorums, Ring, from_json};
+use futures::future::join_all;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::sleep;
+
+/// The first four nodes.
+const A: usize = 0;
+const B: usize = 1;
+const C: usize = 2;
+const D: usize = 3;
+/// The faults of a story. Those of the nemesis have low numbers.
+const NETWORK_PARTITION: FaultId = FaultId::MAX;
+const OPERATOR_HELD: FaultId = FaultId::MAX - 1;
+/// Keys that are enough for every partition to have some, and for a copy to take several pages.
+const FEW_KEYS: usize = 64;
+const MANY_KEYS: usize = 400;
+/// Longest wait for a condition.
+const WAIT_MAX: Duration = Duration::from_secs(60);
+/// Enough for the nodes to do all that a ring asks of them.
+const WORK_TIME: Duration = Duration::from_secs(3);
+
+/// A script for the clients and the faults of a run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum Story {
+    /// Three nodes join while one replica lacks all writes.
+    StaleReplica,
+    /// Likewise, and a commit of copied data fails at each new node.
+    FailedCommitDuringCopy,
+    /// Writes arrive after a new node has copied its partitions, and one old replica misses them.
+    WriteDuringCopy,
+    /// Old lists retire slowly while one of their replicas lacks all writes.
+    RetiringList,
+    /// Two of three old replicas do not learn that new lists serve, and clients read from them.
+    SilentOldList,
+    /// A node that stays and a node that leaves each have the only copy of a key of other nodes.
+    StrayCopies,
+    /// A node returns on its old volume after its keys were deleted and their tombstones collected.
+    ReturningVolume,
+    /// A coordinator loses power after sending a write and before syncing it, and then writes the key again.
+    WriteLostByCoordinator,
+    /// A client writes with a context from before its key was deleted and collected.
+    OldContext,
+}
+
+impl Story {
+    /// The cluster in which the story plays. The seed decides tokens, latencies, clock rates and the order of processes.
+    #[must_use]
+    pub fn scenario(self, seed: u64) -> Scenario {
+        Scenario {
+            story: Some(self),
+            nodes: if matches!(self, Self::StrayCopies | Self::ReturningVolume) { 4 } else { 3 },
+            quorums: Quorums { sloppy: false, ..Quorums::default() },
+            level: None,
+            tick: Duration::from_millis(5),
+            latency_max: Duration::from_millis(3),
+            commit_time: Duration::from_millis(if self == Self::WriteLostByCoordinator { 200 } else { 3 }),
+            repair_pause: Duration::from_secs(3600),
+            hint_pause: Duration::from_secs(30),
+            collect_pause: Duration::from_millis(500),
+            operator_pause: Duration::from_millis(250),
+            copy_bytes_per_second: 8 << 10,
+            deletes_volumes: false,
+            strikes: false,
+            looks_back: false,
+            one_at_a_time: false,
+            faults: Vec::new(),
+            ..Scenario::of(seed)
+        }
+    }
+
+    /// Plays the story, and ends its faults.
+    ///
+    /// # Errors
+    /// When the situation that it is about did not arise.
+    pub async fn play(self, shared: &Arc<Shared>) -> Result<()> {
+        let mut stage = Stage { shared: shared.clone(), client: Client::new(shared, 0) };
+        sleep(WORK_TIME).await;
+        match self {
+            Self::StaleReplica => stage.stale_replica().await,
+            Self::FailedCommitDuringCopy => stage.failed_commit_during_copy().await,
+            Self::WriteDuringCopy => stage.write_during_copy().await,
+            Self::RetiringList => stage.retiring_list().await,
+            Self::SilentOldList => stage.silent_old_list().await,
+            Self::StrayCopies => stage.stray_copies().await,
+            Self::ReturningVolume => stage.returning_volume().await,
+            Self::WriteLostByCoordinator => stage.write_lost_by_coordinator().await,
+            Self::OldContext => stage.old_context().await,
+        }?;
+        stage.lift(NETWORK_PARTITION);
+        stage.lift(OPERATOR_HELD);
+        shared.enter(Phase::Healing);
+        Ok(())
+    }
+}
+
+struct Stage {
+    shared: Arc<Shared>,
+    client: Client,
+}
+
+/// The stories.
+impl Stage {
+    async fn stale_replica(&mut self) -> Result<()> {
+        self.write_without_c(MANY_KEYS).await?;
+        // Each new node starts its copy at another replica.
+        self.scale_to(6);
+        self.until_rebalanced(6).await
+    }
+
+    async fn failed_commit_during_copy(&mut self) -> Result<()> {
+        self.write_without_c(MANY_KEYS).await?;
+        self.scale_to(6);
+        let mut waiting = vec![D, D + 1, D + 2];
+        self.until("each new node has copied a page", || {
+            for slot in waiting.extract_if(.., |slot| self.objects_at(*slot) > 0) {
+                self.shared.volume(slot).disk.fail_commits(1, false);
+            }
+            waiting.is_empty()
+        })
+        .await?;
+        self.until_rebalanced(6).await
+    }
+
+    async fn write_during_copy(&mut self) -> Result<()> {
+        self.scale_to(4);
+        self.hold_operator_at(|ring| has_move(ring, Move::Filling)).await?;
+        sleep(WORK_TIME).await;
+        self.write_without_c(FEW_KEYS).await?;
+        self.lift(OPERATOR_HELD);
+        self.until_rebalanced(4).await
+    }
+
+    async fn retiring_list(&mut self) -> Result<()> {
+        self.write_without_c(FEW_KEYS).await?;
+        self.scale_to(4);
+        self.hold_operator_at(|ring| has_move(ring, Move::Retiring) && !has_move(ring, Move::Filling)).await?;
+        sleep(WORK_TIME).await;
+        check::lists_hold_writes(&self.shared);
+        Ok(())
+    }
+
+    async fn silent_old_list(&mut self) -> Result<()> {
+        self.scale_to(6);
+        self.hold_operator_at(|ring| has_move(ring, Move::Filling)).await?;
+        sleep(WORK_TIME).await;
+        let others: Vec<usize> = hosts_below(CLIENTS).into_iter().filter(|host| ![B, C].contains(host)).collect();
+        self.partition(&[B, C], &others);
+        self.lift(OPERATOR_HELD);
+        self.until("new lists serve", || self.ring_is(|ring| has_move(ring, Move::Retiring))).await?;
+        sleep(WORK_TIME * 2).await;
+        // These writes fail where they still need the old list. Any that is acknowledged has to be read.
+        let shared = &self.shared;
+        join_all(keys(FEW_KEYS).map(async |key| {
+            let mut client = Client::new(shared, 0);
+            client.request(D, Kind::Overwrite, &key, None).await;
+            client.request(B, Kind::Get, &key, None).await;
+        }))
+        .await;
+        Ok(())
+    }
+
+    async fn stray_copies(&mut self) -> Result<()> {
+        let of_stayer = self.add_stray_copy(A).await?;
+        self.until("the stray copy is dropped", || self.objects_at(A) == 0).await?;
+        self.check_replicated(&of_stayer);
+        self.scale_to(3);
+        self.hold_operator_at(|ring| ring.members.iter().any(|member| member.state == MemberState::Leaving))
+            .await?;
+        let of_leaver = self.add_stray_copy(D).await?;
+        self.lift(OPERATOR_HELD);
+        self.until_rebalanced(3).await?;
+        self.check_replicated(&of_leaver);
+        Ok(())
+    }
+
+    async fn returning_volume(&mut self) -> Result<()> {
+        for key in keys(FEW_KEYS) {
+            self.write(A, Kind::Overwrite, &key, None).await?;
+        }
+        self.scale_to(3);
+        self.until_rebalanced(3).await?;
+        self.delete_and_collect(FEW_KEYS).await?;
+        self.scale_to(4);
+        self.until_rebalanced(4).await
+    }
+
+    async fn write_lost_by_coordinator(&mut self) -> Result<()> {
+        let key = key(0);
+        self.write(A, Kind::Overwrite, &key, None).await?;
+        sleep(WORK_TIME).await;
+        let mut client = Client::new(&self.shared, 1);
+        let power_loss = async {
+            sleep(self.shared.scenario.commit_time / 2).await;
+            self.power_cycle(A).await
+        };
+        tokio::join!(client.request(A, Kind::Overwrite, &key, None), power_loss).1?;
+        let copies = check::copies_of_holders(&self.shared, &key);
+        ensure!(copies.iter().any(|(_, copy)| *copy != copies[0].1), "the coordinator has not lost the write");
+        self.client = Client::new(&self.shared, 2);
+        self.write(A, Kind::Overwrite, &key, None).await
+    }
+
+    async fn old_context(&mut self) -> Result<()> {
+        let key = key(0);
+        self.write(A, Kind::Overwrite, &key, None).await?;
+        let old = self.context_of(&key).await?;
+        self.write(A, Kind::Overwrite, &key, None).await?;
+        self.delete_and_collect(1).await?;
+        self.write(B, Kind::Put, &key, Some(old)).await?;
+        sleep(WORK_TIME).await;
+        self.write(A, Kind::Overwrite, &key, None).await
+    }
+}
+
+/// Their steps.
+impl Stage {
+    async fn write(&mut self, slot: usize, kind: Kind, key: &Bytes, given: Option<Context>) -> Result<()> {
+        let outcome = self.client.request(slot, kind, key, given).await;
+        ensure!(outcome == Outcome::Written, "{kind:?} of {key:?} at n-{slot}: {outcome:?}");
+        Ok(())
+    }
+
+    async fn context_of(&mut self, key: &Bytes) -> Result<Context> {
+        match self.client.request(A, Kind::Get, key, None).await {
+            Outcome::Read { context: Some(context), .. } => Ok(context),
+            outcome => bail!("read of {key:?}: {outcome:?}"),
+        }
+    }
+
+    /// Separates C from A and B for the rest of the story, and writes keys that it misses.
+    async fn write_without_c(&mut self, count: usize) -> Result<()> {
+        self.partition(&[C], &[A, B]);
+        for key in keys(count) {
+            self.write(A, Kind::Overwrite, &key, None).await?;
+        }
+        ensure!(self.objects_at(C) == 0, "n-{C} has received writes");
+        Ok(())
+    }
+
+    async fn delete_and_collect(&mut self, count: usize) -> Result<()> {
+        for key in keys(count) {
+            let context = self.context_of(&key).await?;
+            self.write(A, Kind::Delete, &key, Some(context)).await?;
+        }
+        self.until("tombstones are collected", || [A, B, C].iter().all(|&slot| self.objects_at(slot) == 0)).await
+    }
+
+    /// Stores a key on the disk of a node that is not among its replicas, and restarts the node so that it finds the key.
+    async fn add_stray_copy(&self, slot: usize) -> Result<Bytes> {
+        let (view, volume) = (self.shared.view().context("no ring")?, self.shared.volume(slot));
+        let member = view.ring().member_by_incarnation(volume.incarnation).context("no member")?.index;
+        let is_of_others = |key: &Bytes| {
+            view.placement(view.partition(view.token(key))).is_some_and(|placement| !placement.names(member))
+        };
+        let mut candidates = (0..MANY_KEYS).map(|number| Bytes::from(format!("stray-{slot}-{number}")));
+        let key = candidates.find(is_of_others).context("the node is in every list")?;
+        let timestamp = Hlc::from_wall(self.shared.wall_ms(slot));
+        let value = Value { timestamp, expires_at_ms: None, payload: Payload::Bytes(key.clone()) };
+        let value = Object::default().overwrite(Actor { incarnation: 1, birth: 1 }, value).encode();
+        volume.disk.commit(&[Change::Put {
+            space: Space::Data,
+            key: storage_key(view.token(&key), &key),
+            value,
+        }])?;
+        self.power_cycle(slot).await?;
+        Ok(key)
+    }
+
+    fn check_replicated(&self, key: &Bytes) {
+        let copies = check::copies_of_holders(&self.shared, key).iter().filter(|(_, copy)| copy.is_some()).count();
+        if copies < usize::from(self.shared.scenario.quorums.w) {
+            self.shared.find("left-elsewhere", format!("{key:?} was dropped, and {copies} replicas have it"));
+        }
+    }
+
+    async fn power_cycle(&self, slot: usize) -> Result<()> {
+        let starts = || self.shared.slots.lock()[slot].starts;
+        let before = starts();
+        self.shared.struck.lock().insert(slot);
+        self.until("the node has restarted", || starts() > before).await?;
+        sleep(WORK_TIME).await;
+        Ok(())
+    }
+
+    fn scale_to(&self, nodes: u32) {
+        self.shared.wanted.lock().replicas = nodes;
+    }
+
+    fn partition(&self, left: &[usize], right: &[usize]) {
+        self.shared.network.lock().links.between(NETWORK_PARTITION, Effect::Cut, left, right);
+    }
+
+    /// Waits until all nodes have a ring that meets the condition, and keeps the operator from publishing the next one.
+    async fn hold_operator_at(&self, condition: impl Fn(&Ring) -> bool) -> Result<()> {
+        let has_ring = |slot: usize| {
+            let stored = self.shared.volume(slot).disk.synced(Space::Meta, RING_KEY);
+            stored.and_then(|json| from_json(&json).ok()).is_some_and(|ring| ring.epoch == self.shared.epoch())
+        };
+        let nodes = || self.shared.processes.lock().count as usize;
+        self.until("all nodes have the ring", || self.ring_is(&condition) && (0..nodes()).all(has_ring)).await?;
+        self.shared.network.lock().links.one_way(OPERATOR_HELD, Effect::Hold, &[OPERATOR], &hosts_below(OPERATOR));
+        Ok(())
+    }
+
+    fn lift(&self, fault: FaultId) {
+        self.shared.network.lock().lift(fault);
+    }
+
+    async fn until_rebalanced(&self, nodes: usize) -> Result<()> {
+        let is_done = |ring: &Ring| ring.members.len() == nodes && ring.target.is_none();
+        let running = || self.shared.slots.lock().iter().filter(|slot| slot.on).count();
+        self.until("the ring is rebalanced", || self.ring_is(is_done) && running() == nodes).await
+    }
+
+    async fn until(&self, what: &str, mut is_so: impl FnMut() -> bool) -> Result<()> {
+        let deadline = trace::now() + WAIT_MAX;
+        while !is_so() {
+            ensure!(trace::now() < deadline, "not within {WAIT_MAX:?}: {what}; {:?}", self.shared.settled.lock());
+            sleep(self.shared.scenario.tick).await;
+        }
+        self.shared.trace.say(|| what.to_owned());
+        Ok(())
+    }
+
+    fn ring_is(&self, condition: impl Fn(&Ring) -> bool) -> bool {
+        self.shared.processes.lock().ring.as_deref().is_some_and(condition)
+    }
+
+    fn objects_at(&self, slot: usize) -> usize {
+        self.shared.slots.lock()[slot].volume.as_ref().map_or(0, |volume| volume.disk.synced_len(Space::Data))
+    }
+}
+
+fn has_move(ring: &Ring, phase: Move) -> bool {
+    ring.partitions
+        .iter()
+        .any(|placement| placement.pending.as_ref().is_some_and(|pending| pending.phase == phase))
+}
+
+fn key(number: usize) -> Bytes {
+    Bytes::from(format!("k{number}"))
+}
+
+fn keys(count: usize) -> impl Iterator<Item = Bytes> {
+    (0..count).map(key)
+}

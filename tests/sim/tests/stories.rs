@@ -1,0 +1,57 @@
+//! Every story plays to its end, and no checker finds anything.
+
+#![allow(clippy::unwrap_used, reason = "tests may panic")]
+
+use std::process::Command;
+
+fn play(story: &str) {
+    let program = env!("CARGO_BIN_EXE_annulus-sim");
+    let output = Command::new(program).args(["one", "--seed", "1", "--story", story]).output().unwrap();
+    let [stdout, stderr] = [&output.stdout, &output.stderr].map(|text| String::from_utf8_lossy(text));
+    assert!(output.status.success(), "{stdout}{stderr}replay with: make sim SEED=1 STORY={story}");
+}
+
+#[test]
+fn new_nodes_copy_writes_that_one_replica_lacks() {
+    play("stale-replica");
+}
+
+#[test]
+fn a_copy_is_repeated_after_a_failed_commit() {
+    play("failed-commit-during-copy");
+}
+
+#[test]
+fn writes_during_a_move_reach_the_new_list() {
+    play("write-during-copy");
+}
+
+#[test]
+fn a_retiring_list_retains_its_data() {
+    play("retiring-list");
+}
+
+#[test]
+fn an_old_list_retires_only_when_it_cannot_serve_stale_reads() {
+    play("silent-old-list");
+}
+
+#[test]
+fn stray_copies_are_handed_over_before_they_are_dropped() {
+    play("stray-copies");
+}
+
+#[test]
+fn a_returning_volume_does_not_resurrect_deleted_keys() {
+    play("returning-volume");
+}
+
+#[test]
+fn a_dot_is_not_reused_after_a_power_loss() {
+    play("write-lost-by-coordinator");
+}
+
+#[test]
+fn a_dot_is_not_reused_after_its_tombstone_is_collected() {
+    play("old-context");
+}
