@@ -1,8 +1,9 @@
 //! Well-behaved clients beside one that misbehaves: their throughput relative to that without it, their errors, and the node's memory.
+//! A redis-server gets the same load in the same run.
 
 use crate::process::peak_resident_bytes;
 use crate::ring::Ring;
-use crate::systems::node_program;
+use crate::systems::{Process, node_program};
 use anyhow::{Context, bail, ensure};
 use clap::ValueEnum;
 use redis::{Connection, cmd};
@@ -11,19 +12,24 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::thread;
 use std::time::{Duration, Instant};
 
 /// Port of the first node, which all clients connect to.
 const PORT: u16 = 17501;
+/// Port of the redis-server.
+const REDIS_PORT: u16 = 17500;
 /// Longest wait for a reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
+/// Longest wait for a new connection. The server may still be busy with a burst.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(120);
 /// Number of well-behaved clients.
 const CLIENTS: usize = 8;
 /// Interval between two steps of the misbehaving client.
 const STEP_INTERVAL: Duration = Duration::from_millis(100);
-/// Connections over which the `BLPOP`s are spread.
-const BLOCKING_CONNECTIONS: usize = 200;
+/// Number of connections of a client that opens many.
+const CONNECTIONS: usize = 200;
 const MIB: usize = 1 << 20;
 
 /// Arguments of `isolation`.
@@ -32,7 +38,7 @@ pub struct Arguments {
     /// Misbehaving clients to run. Default: all.
     #[arg(long, value_delimiter = ',')]
     only: Vec<Misbehaviour>,
-    /// Duration of each measurement.
+    /// Duration of each measurement. A burst is measured to its end.
     #[arg(long, default_value_t = 5.0)]
     seconds: f64,
     /// Number of measurements with and without the misbehaving client, in turns.
@@ -50,7 +56,7 @@ pub struct Arguments {
 enum Misbehaviour {
     /// Reads a small value, pipelines 1,000 reads of 1 MiB from other nodes, and reads the replies slowly.
     SlowReader,
-    /// 200 connections pipeline reads of 1 MiB and never read a reply. Measured once the buffers of their sockets are full.
+    /// 200 connections pipeline reads of 1 MiB and never read a reply.
     NeverReading,
     /// 8 connections queue 2,100 writes of 15 KB each after `MULTI`, and then idle.
     OpenTransactions,
@@ -58,55 +64,144 @@ enum Misbehaviour {
     ReplyQueues,
     /// A team changes its 66 users every second, each with 4,000 characters of rules.
     LongRules,
+    /// For comparison: 200 connections read a small value as fast as they can, and get their share of the CPU.
+    BusyClients,
 }
 
 /// What the misbehaving client does periodically during a measurement. Its connections close when this is dropped.
 type Step = Box<dyn FnMut() -> anyhow::Result<()>>;
 
-/// A ring under test.
+/// A server under test.
 struct Target {
     address: String,
-    /// A key of 1 MiB of which the first node has no replica.
+    /// A key of 1 MiB, of which the first node of a ring has no replica.
     large_key: String,
-    /// The file in which the operator gives users to the nodes.
-    users_file: PathBuf,
+    /// The file in which the operator gives users to the nodes. `None` for Redis.
+    users_file: Option<PathBuf>,
 }
 
-/// Runs each misbehaving client against a new ring of four nodes, and prints a table.
+/// The measurements of all rounds on one server.
+#[derive(Default)]
+struct Figures {
+    /// Operations per second without the misbehaving client.
+    alone: Vec<f64>,
+    /// Relative throughput while that client sends its burst of requests.
+    during: Vec<f64>,
+    /// Relative throughput afterwards, while its connections stay open.
+    after: Vec<f64>,
+    errors: u64,
+}
+
+/// Runs each misbehaving client against a new ring of four nodes and a new redis-server in turns, and prints a table.
 ///
 /// # Errors
-/// When a ring cannot be started, or a check of `--strict` fails.
+/// When a server cannot be started, or a check of `--strict` fails.
 pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
-    println!("| beside | alone, ops/s | beside it, ops/s | ratio | errors | peak RSS, MiB | limit, MiB |");
-    println!("|---|---:|---:|---:|---:|---:|---:|");
+    println!(
+        "| beside | server | alone, ops/s | ratio during | ratio after | errors | peak RSS, MiB | limit, MiB |"
+    );
+    println!("|---|---|---:|---:|---:|---:|---:|---:|");
     let selected = if arguments.only.is_empty() { Misbehaviour::value_variants() } else { &arguments.only };
     for &misbehaviour in selected {
         let limit_mib = if matches!(misbehaviour, Misbehaviour::ReplyQueues) { 256 } else { 1024 };
         let directory = tempfile::tempdir().context("creating a directory for the data")?;
-        let (ring, target) = start(directory.path(), limit_mib * MIB)?;
-        let (mut alone, mut beside, mut ratios, mut errors) = (Vec::new(), Vec::new(), Vec::new(), 0);
+        let (ring, target) = start_ring(directory.path(), limit_mib * MIB)?;
+        let (redis, redis_target) = start_redis(directory.path(), limit_mib * MIB)?;
+        let (mut figures, mut redis_figures) = (Figures::default(), Figures::default());
         for round in 0..arguments.rounds {
-            let (without, _) = measure(&target, arguments.seconds, Box::new(|| Ok(())))?;
-            let (with, failed) =
-                measure(&target, arguments.seconds, misbehaviour.start(&ring, &target, arguments, round)?)?;
-            alone.push(without);
-            beside.push(with);
-            ratios.push(with / without);
-            errors += failed;
+            figures.add_round(&target, misbehaviour, arguments, round).context("measuring Annulus")?;
+            if !matches!(misbehaviour, Misbehaviour::LongRules) {
+                redis_figures
+                    .add_round(&redis_target, misbehaviour, arguments, round)
+                    .context("measuring Redis")?;
+            }
         }
         let pids = ring.status()?.nodes.into_iter().filter_map(|node| node.pid);
         let peaks = pids.map(peak_resident_bytes).collect::<anyhow::Result<Vec<_>>>()?;
         let peak_mib = peaks.into_iter().max().unwrap_or(0) >> 20;
-        let [alone, beside, ratio] = [alone, beside, ratios].map(median);
-        println!(
-            "| {misbehaviour:?} | {alone:.0} | {beside:.0} | {ratio:.2} | {errors} | {peak_mib} | {limit_mib} |"
-        );
-        ensure!(
-            !arguments.strict || (errors == 0 && peak_mib < limit_mib as u64),
-            "{misbehaviour:?} affects others"
-        );
+        let is_isolated = figures.errors == 0 && peak_mib < limit_mib as u64;
+        println!("| {misbehaviour:?} | Annulus | {} | {peak_mib} | {limit_mib} |", figures.cells());
+        if !redis_figures.alone.is_empty() {
+            let peak_mib = peak_resident_bytes(redis.pid())? >> 20;
+            println!("| {misbehaviour:?} | Redis | {} | {peak_mib} | |", redis_figures.cells());
+        }
+        ensure!(!arguments.strict || is_isolated, "{misbehaviour:?} affects others");
     }
     Ok(())
+}
+
+impl Figures {
+    fn add_round(
+        &mut self,
+        target: &Target,
+        misbehaviour: Misbehaviour,
+        arguments: &Arguments,
+        round: usize,
+    ) -> anyhow::Result<()> {
+        let duration = Duration::from_secs_f64(arguments.seconds);
+        let (alone, ()) = self.measure(target, || repeat(&mut idle(Vec::new()), Instant::now() + duration))?;
+        let (during, mut step) = self.measure(target, || {
+            let until = Instant::now() + duration;
+            let mut step = misbehaviour.start(target, arguments, round)?;
+            repeat(&mut step, until).map(|()| step)
+        })?;
+        let (after, ()) = self.measure(target, || repeat(&mut step, Instant::now() + duration))?;
+        self.alone.push(alone);
+        self.during.push(during / alone);
+        self.after.push(after / alone);
+        Ok(())
+    }
+
+    /// Runs the well-behaved clients until `other` returns. Returns their operations per second, and its result.
+    fn measure<T>(
+        &mut self,
+        target: &Target,
+        other: impl FnOnce() -> anyhow::Result<T>,
+    ) -> anyhow::Result<(f64, T)> {
+        let mut connections =
+            (0..CLIENTS).map(|_| connect(&target.address)).collect::<anyhow::Result<Vec<_>>>()?;
+        // As in a pool, the connections have been used before.
+        for connection in &mut connections {
+            if let Err(error) = cmd("GET").arg("page").exec(connection) {
+                eprintln!("new client: {error}");
+                self.errors += 1;
+            }
+        }
+        let (began, stop) = (Instant::now(), &AtomicBool::new(false));
+        thread::scope(|threads| {
+            let spawn = |(client, connection)| threads.spawn(move || work(client, connection, stop));
+            let clients: Vec<_> = connections.into_iter().enumerate().map(spawn).collect();
+            let (result, mut operations) = (other(), 0);
+            stop.store(true, Relaxed);
+            for client in clients {
+                let (done, failed) = client.join().map_err(|_| anyhow::anyhow!("a client panicked"))?;
+                (operations, self.errors) = (operations + done, self.errors + failed);
+            }
+            Ok((operations as f64 / began.elapsed().as_secs_f64(), result?))
+        })
+    }
+
+    /// The medians and the errors, as cells of the table.
+    fn cells(self) -> String {
+        let [alone, during, after] = [self.alone, self.during, self.after].map(median);
+        format!("{alone:.0} | {during:.2} | {after:.2} | {}", self.errors)
+    }
+}
+
+fn repeat(step: &mut Step, until: Instant) -> anyhow::Result<()> {
+    while Instant::now() < until {
+        step()?;
+        thread::sleep(STEP_INTERVAL);
+    }
+    Ok(())
+}
+
+/// A step that only keeps connections open.
+fn idle(connections: Vec<TcpStream>) -> Step {
+    Box::new(move || {
+        let _open = &connections;
+        Ok(())
+    })
 }
 
 fn median(mut values: Vec<f64>) -> f64 {
@@ -114,7 +209,7 @@ fn median(mut values: Vec<f64>) -> f64 {
     values.get(values.len() / 2).copied().unwrap_or(f64::NAN)
 }
 
-fn start(directory: &Path, memory_bytes: usize) -> anyhow::Result<(Ring, Target)> {
+fn start_ring(directory: &Path, memory_bytes: usize) -> anyhow::Result<(Ring, Target)> {
     let acl_file = directory.join("default.acl");
     std::fs::write(&acl_file, "user default on nopass ~* &* +@all\n")?;
     let directory = directory.join("ring");
@@ -125,16 +220,36 @@ fn start(directory: &Path, memory_bytes: usize) -> anyhow::Result<(Ring, Target)
     let users_file = directory.join("tls/users.acl");
     let ring = Ring::supervise(directory, &command)?;
     let address = ring.status()?.nodes.first().context("a ring without nodes")?.resp.clone();
-    let mut connection = connect(&address)?;
-    let large_key = key_held_elsewhere(&mut connection)?;
-    cmd("SET").arg(&large_key).arg(vec![b'x'; MIB]).exec(&mut connection)?;
-    cmd("SET").arg("page").arg(vec![b'x'; 100_000]).exec(&mut connection)?;
-    Ok((ring, Target { address, large_key, users_file }))
+    let large_key = key_held_elsewhere(&mut connect(&address)?)?;
+    Ok((ring, Target::filled(address, large_key, Some(users_file))?))
+}
+
+/// Starts a redis-server that syncs each write, and gives its clients as much memory as a node does.
+fn start_redis(directory: &Path, memory_bytes: usize) -> anyhow::Result<(Process, Target)> {
+    let mut command = Command::new("redis-server");
+    command.args(["--port", &REDIS_PORT.to_string(), "--bind", "127.0.0.1"]).arg("--dir").arg(directory);
+    command.args(["--appendonly", "yes", "--appendfsync", "always", "--save", ""]);
+    command.args(["--maxmemory-clients", &(memory_bytes / 7).to_string()]);
+    command.args(["--client-output-buffer-limit", "normal 32mb 0 0"]);
+    let (mut redis, address) =
+        (Process::start(&command, &directory.join("redis.log"))?, format!("127.0.0.1:{REDIS_PORT}"));
+    redis.until_ready("Redis", || Ok(cmd("PING").exec(&mut connect(&address)?)?))?;
+    Ok((redis, Target::filled(address, String::from("large"), None)?))
+}
+
+impl Target {
+    /// Stores the values that clients read.
+    fn filled(address: String, large_key: String, users_file: Option<PathBuf>) -> anyhow::Result<Self> {
+        let mut connection = connect(&address)?;
+        cmd("SET").arg(&large_key).arg(vec![b'x'; MIB]).exec(&mut connection)?;
+        cmd("SET").arg("page").arg(vec![b'x'; 100_000]).exec(&mut connection)?;
+        Ok(Self { address, large_key, users_file })
+    }
 }
 
 fn connect(address: &str) -> anyhow::Result<Connection> {
     let connection =
-        redis::Client::open(format!("redis://{address}"))?.get_connection_with_timeout(REPLY_TIMEOUT)?;
+        redis::Client::open(format!("redis://{address}"))?.get_connection_with_timeout(CONNECT_TIMEOUT)?;
     connection.set_read_timeout(Some(REPLY_TIMEOUT))?;
     Ok(connection)
 }
@@ -149,28 +264,10 @@ fn key_held_elsewhere(connection: &mut Connection) -> anyhow::Result<String> {
     bail!("the first node has a replica of every key")
 }
 
-/// Runs the well-behaved clients while `step` is called. Returns their operations per second, and their errors.
-fn measure(target: &Target, seconds: f64, mut step: Step) -> anyhow::Result<(f64, u64)> {
-    let connections = (0..CLIENTS).map(|_| connect(&target.address)).collect::<anyhow::Result<Vec<_>>>()?;
-    let until = Instant::now() + Duration::from_secs_f64(seconds);
-    let spawn = |(client, connection)| thread::spawn(move || work(client, connection, until));
-    let clients: Vec<_> = connections.into_iter().enumerate().map(spawn).collect();
-    while Instant::now() < until {
-        step()?;
-        thread::sleep(STEP_INTERVAL);
-    }
-    let (mut operations, mut errors) = (0, 0);
-    for client in clients {
-        let (done, failed) = client.join().map_err(|_| anyhow::anyhow!("a client panicked"))?;
-        (operations, errors) = (operations + done, errors + failed);
-    }
-    Ok((operations as f64 / seconds, errors))
-}
-
 /// One well-behaved client: a write, an increment, a read of 100 KB, and pipelines of 4 small reads. Returns its operations and errors.
-fn work(client: usize, mut connection: Connection, until: Instant) -> (u64, u64) {
+fn work(client: usize, mut connection: Connection, stop: &AtomicBool) -> (u64, u64) {
     let (mut operations, mut errors) = (0, 0);
-    for turn in (0..).take_while(|_| Instant::now() < until) {
+    for turn in (0..).take_while(|_| !stop.load(Relaxed)) {
         let key = |offset: usize| format!("key:{client}:{}", (turn / 8 + offset) % 100);
         let mut request = redis::pipe();
         match turn % 8 {
@@ -193,14 +290,9 @@ fn work(client: usize, mut connection: Connection, until: Instant) -> (u64, u64)
 }
 
 impl Misbehaviour {
-    fn start(self, ring: &Ring, target: &Target, arguments: &Arguments, round: usize) -> anyhow::Result<Step> {
+    /// Sends the burst of requests.
+    fn start(self, target: &Target, arguments: &Arguments, round: usize) -> anyhow::Result<Step> {
         let get = format!("GET {}\r\n", target.large_key);
-        let idle = |connections: Vec<TcpStream>| -> Step {
-            Box::new(move || {
-                let _open = &connections;
-                Ok(())
-            })
-        };
         Ok(match self {
             Self::SlowReader => {
                 let mut connection = send(target, "GET small\r\n")?;
@@ -213,9 +305,7 @@ impl Misbehaviour {
                 })
             }
             Self::NeverReading => {
-                let connections = (0..200).map(|_| send(target, &get.repeat(2000))).collect::<Result<_, _>>()?;
-                ring.until_idle()?;
-                idle(connections)
+                idle((0..CONNECTIONS).map(|_| send(target, &get.repeat(2000))).collect::<Result<_, _>>()?)
             }
             Self::OpenTransactions => {
                 let set = format!("*3\r\n$3\r\nSET\r\n$1\r\na\r\n$15000\r\n{}\r\n", "x".repeat(15_000));
@@ -223,10 +313,21 @@ impl Misbehaviour {
                 idle((0..8).map(|_| send(target, &request)).collect::<Result<_, _>>()?)
             }
             Self::ReplyQueues => {
-                time_out(target, arguments.timeouts, round)?;
+                let waves = arguments.timeouts.div_ceil(CONNECTIONS);
+                let request = |wave, number| redis::Cmd::blpop(format!("reply:{round}:{wave}:{number}"), 0.02);
+                send_waves(target, |wave| wave < waves, request)?;
                 idle(Vec::new())
             }
-            Self::LongRules => change_users(target.users_file.clone()),
+            Self::LongRules => change_users(target.users_file.clone().context("the server has no file of users")?),
+            Self::BusyClients => {
+                let until = Instant::now() + Duration::from_secs_f64(arguments.seconds);
+                send_waves(
+                    target,
+                    |_| Instant::now() < until,
+                    |_, number| redis::Cmd::get(format!("none:{number}")),
+                )?;
+                idle(Vec::new())
+            }
         })
     }
 }
@@ -241,16 +342,19 @@ fn send(target: &Target, requests: &str) -> anyhow::Result<TcpStream> {
     Ok(connection)
 }
 
-/// Has `count` `BLPOP`s on distinct keys time out.
-fn time_out(target: &Target, count: usize, round: usize) -> anyhow::Result<()> {
+/// Sends one request on each of many connections, and the next wave when all have a reply of one line.
+fn send_waves(
+    target: &Target,
+    continues: impl Fn(usize) -> bool,
+    request: impl Fn(usize, usize) -> redis::Cmd,
+) -> anyhow::Result<()> {
     let mut connections = Vec::new();
-    for _ in 0..BLOCKING_CONNECTIONS {
+    for _ in 0..CONNECTIONS {
         connections.push(BufReader::new(send(target, "")?));
     }
-    for wave in 0..count.div_ceil(BLOCKING_CONNECTIONS) {
+    for wave in (0..).take_while(|&wave| continues(wave)) {
         for (number, connection) in connections.iter_mut().enumerate() {
-            let request = redis::Cmd::blpop(format!("reply:{round}:{wave}:{number}"), 0.02);
-            connection.get_mut().write_all(&request.get_packed_command())?;
+            connection.get_mut().write_all(&request(wave, number).get_packed_command())?;
         }
         for connection in &mut connections {
             connection.read_line(&mut String::new())?;
