@@ -160,6 +160,8 @@ fn arguments_survive_anything() {
 fn files_of_users_survive_anything() {
     let good = "user default off\nuser app on >secret ~app:* +@all -@dangerous\n# about\n\
                 user reader on #9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08 allkeys +@read +get\n";
+    // The first use builds the table of categories, which no input pays for.
+    acl_file::parse(good).unwrap();
     fuzz("files of users", |noise| {
         let text = damaged_text(noise, good, "user x on nopass ~* &* -@ é +é");
         let room = 256 * text.len() + 16_384;
