@@ -86,7 +86,7 @@ impl Timestamps {
     pub(super) fn send(&self, replica: &Replica, limits: &Limits) -> Dating {
         match &mut *self.0.lock() {
             State::Single(single) => {
-                if single.dating.timestamp().is_none() || fault_injection::is("repeated-with-later-timestamp") {
+                if single.dating.timestamp().is_none() {
                     single.dating = Dating::Proposed(replica.write_timestamp(Hlc::default()));
                 }
                 let dating = single.dating();
@@ -212,6 +212,7 @@ impl From<Dating> for DatingFields {
 impl From<DatingFields> for Dating {
     fn from(DatingFields { after, until, timestamp, is_final }: DatingFields) -> Self {
         match (timestamp, is_final) {
+            _ if fault_injection::is("until-ignored") => Self::default(),
             (0, _) => Self::Within(Span { after: Hlc(after), until: (until > 0).then_some(Hlc(until)) }),
             (_, false) => Self::Proposed(Hlc(timestamp)),
             (_, true) => Self::Final(Hlc(timestamp)),

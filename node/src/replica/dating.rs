@@ -4,7 +4,7 @@ use super::{Replica, ReplicaError};
 use crate::fault_injection;
 use annulus_redis::database::Database;
 use dynamo::dating::{Dating, Stored, Verdict};
-use dynamo::hlc::{Clock, Hlc, Span};
+use dynamo::hlc::{Clock, Hlc};
 use dynamo::object::Object;
 use dynamo::ring::LEVEL_SINGLE_TIMESTAMP;
 use std::time::Duration;
@@ -104,12 +104,6 @@ impl Replica {
         wall_ms: u64,
         stored: Stored,
     ) -> Result<Option<Hlc>, ReplicaError> {
-        let dating = match dating {
-            Dating::Within(span) if fault_injection::is("until-ignored") => {
-                Dating::Within(Span { until: None, ..span })
-            }
-            dating => dating,
-        };
         match dating.decide(clock, wall_ms, stored, self.write_lifetime_ms) {
             Verdict::Store(timestamp) => Ok(Some(timestamp)),
             Verdict::Superseded => Ok(None),

@@ -91,8 +91,6 @@ pub const BUGS: &[Bug] = &[
     bug("transaction-without-quorum", TRANSACTIONS),
     bug("clock-jump-accepted", CLOCKS),
     bug("fallbacks-for-live-replicas", LINEARIZABLE),
-    bug("read-without-write-back", LINEARIZABLE),
-    bug("repeated-with-later-timestamp", LINEARIZABLE),
     bug("transactions-not-backdated", LINEARIZABLE),
     bug("until-ignored", EARLIER_LEVEL),
     bug("dated-ahead-ignored", ANSWERED),

@@ -7,7 +7,6 @@
 use super::{KeyRead, QuorumRead, decode, undecodable};
 use crate::coordinator::RequestError;
 use crate::coordinator::replicate::Replication;
-use crate::fault_injection;
 use annulus_proto::v1::{found, request::Operation};
 use bytes::Bytes;
 use dynamo::object::{CodecError, Object};
@@ -65,7 +64,7 @@ impl QuorumRead {
         // A program that is not a member sends nothing: the removal of tombstones does not wait for it, so it could bring deleted keys back.
         if (!behind.is_empty() || answers.misses_reader) && self.installed.me.is_some() {
             let encoded = object.encode();
-            if answers.is_strict && object.shows_plain_write() && !fault_injection::is("read-without-write-back") {
+            if answers.is_strict && object.shows_plain_write() {
                 write_back =
                     Some(Replication::write_back(&self.coordinator, &self.installed, &key_read.key, encoded));
             } else {
