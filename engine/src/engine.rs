@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow, RangeInclusive};
+use std::time::Duration;
 
 /// Longest key that an engine takes, in bytes. The journal of fjall writes the length of a key as 16 bits.
 pub const KEY_BYTES_MAX: usize = 65_535;
@@ -289,6 +290,11 @@ pub trait Engine: Send + Sync + 'static {
     fn freeze(&self, space: Space, range: &ScanRange) -> Result<Box<dyn Frozen>, EngineError> {
         let items = self.scan(space, range, usize::MAX, usize::MAX)?.items;
         Ok(Box::new(items.into_iter().collect::<BTreeMap<_, _>>()))
+    }
+
+    /// For an engine whose reads never block, how long the next one is to take on the runtime's clock. `None`: reads may wait for a disk.
+    fn simulated_read_time(&self) -> Option<Duration> {
+        Some(Duration::ZERO)
     }
 
     /// With how many threads a pass over everything is fastest.

@@ -23,6 +23,7 @@ use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Duration;
 
 /// Most threads that read everything at a start.
 const SCANS_AT_ONCE_MAX: usize = 8;
@@ -231,6 +232,10 @@ impl Engine for FjallEngine {
             space,
             range: range.clone(),
         }))
+    }
+
+    fn simulated_read_time(&self) -> Option<Duration> {
+        None
     }
 
     fn scans_at_once(&self) -> usize {

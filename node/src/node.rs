@@ -235,6 +235,7 @@ fn start_background(coordinator: &Coordinator, stop: &CancellationToken) -> Join
     }
     start(peers.clone().follow_ring().boxed());
     start(coordinator.parts.replica.clone().advise_engine(limits.disk_reserve_bytes).boxed());
+    start(coordinator.parts.replica.clone().keep_checkpoint(limits.disk_reserve_bytes).boxed());
     start(filling.clone().run().boxed());
     start(anti_entropy.clone().run().boxed());
     start(Unlisted::new(puller.clone()).run().boxed());
@@ -389,14 +390,9 @@ async fn drain(mut tasks: JoinSet<()>) -> bool {
     tokio::time::timeout(Duration::from_secs(5), all).await.is_ok()
 }
 
-/// With them the next start need not count what is here, which takes the longer the more that is.
 fn keep_counts(parts: &NodeParts) {
-    match parts.replica.keep_counts() {
-        Ok(true) => {}
-        Ok(false) => {
-            tracing::info!("not saving counters: a commit failed; the next start counts again")
-        }
-        Err(error) => tracing::warn!(%error, "cannot save counters; the next start counts again"),
+    if let Err(error) = parts.replica.keep_counts() {
+        tracing::warn!(%error, "cannot save a checkpoint of the counters; the next start replays their log");
     }
 }
 

@@ -6,7 +6,7 @@ use annulus_node::config::Limits;
 use annulus_node::node::overlays;
 use annulus_node::replica::{HeldHint, Hints, Objects, Overlay, Replica, ReplicaParts, storage_key};
 use annulus_node::ring_state::RingState;
-use annulus_node::storage::{ActorIds, Change, Committer, Engine, MemoryEngine, Space};
+use annulus_node::storage::{ActorIds, Change, Committer, Engine, MemoryEngine, Reader, Space};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::{Actor, Object, Payload, Value};
@@ -30,7 +30,7 @@ fn hints() -> (Arc<MemoryEngine>, Hints) {
             overlay.committed(changes, stored.is_ok());
         })
     };
-    let objects = Objects::new(engine.clone(), committer, overlay);
+    let objects = Objects::new(Reader::new(engine.clone()).unwrap(), committer, overlay);
     (engine, Hints::open(objects, &Limits::default()).unwrap())
 }
 
@@ -42,7 +42,7 @@ async fn hold(hints: &Hints, object: Bytes) -> bool {
 
 fn only(hints: &Hints) -> HeldHint {
     assert!(hints.targets().into_iter().eq([Uuid::nil()]));
-    let mut page = hints.page(Uuid::nil(), None, 10).unwrap();
+    let mut page = futures::executor::block_on(hints.page(Uuid::nil(), None, 10)).unwrap();
     assert!(page.next.is_none() && page.hints.len() == 1);
     page.hints.remove(0)
 }
@@ -81,7 +81,7 @@ async fn several_changes_of_a_hint_in_one_failed_commit_are_corrected_once() {
     assert_eq!(hints.held(), (0, 0));
 }
 
-fn replica(engine: &Arc<MemoryEngine>) -> (Replica, Committer) {
+pub fn replica(engine: &Arc<MemoryEngine>) -> (Replica, Committer) {
     let limits = Limits::default();
     let overlays = overlays(&limits);
     let told = overlays.clone();
@@ -102,7 +102,7 @@ fn replica(engine: &Arc<MemoryEngine>) -> (Replica, Committer) {
 }
 
 #[tokio::test]
-async fn counts_outlive_a_clean_stop_and_are_made_anew_after_any_other() {
+async fn counts_are_restored_unless_an_earlier_release_has_run() {
     let engine = Arc::new(MemoryEngine::new());
     let put = |number: u64| Change::Put {
         space: Space::Data,
@@ -122,9 +122,9 @@ async fn counts_outlive_a_clean_stop_and_are_made_anew_after_any_other() {
     assert_eq!((second.counters().total(), scans()), (total, counted), "kept");
     assert!(second.leaves().sums(0..65536).eq(first.leaves().sums(0..65536)));
 
-    // It crashes; what was kept before says nothing of what it has written since.
+    // An earlier release deletes this key at its start, and logs none of its writes.
     drop((second, committer));
-    engine.commit(&[put(1000)]).unwrap();
+    engine.commit(&[Change::Remove { space: Space::Meta, key: Bytes::from_static(b"sums") }, put(1000)]).unwrap();
     let (third, committer) = replica(&engine);
     assert!(third.counters().total().items == 101 && scans() > counted, "counted anew");
 

@@ -130,6 +130,7 @@ impl Coordinator {
             Some(Operation::Hint(hint)) => return self.hold_for(installed, token, &key, hint).await,
             Some(Operation::ReadHint(hint)) => {
                 let target = uuid_from("incarnation", &hint.incarnation).map_err(invalid)?;
+                replica.hints.prefetch(target, token, &key).await;
                 let object = replica.hints.read(target, token, &key).map_err(|error| refused(error.into()))?;
                 let object = found::Object { at: 0, object: object.unwrap_or_default() };
                 Ok(reply::Result::Found(Found { objects: vec![object], readers: Vec::new() }))
@@ -181,6 +182,7 @@ impl Coordinator {
 
     /// The objects here that are others than the asker has, once they may be told.
     async fn read_for(&self, installed: &Installed, read: &Read) -> Result<reply::Result, ReplicaError> {
+        self.parts.replica.prefetch(read.items.iter().map(|item| &item.key)).await;
         for _ in 0..READS_MAX {
             let failed_commits = self.parts.replica.after_failures().await;
             for read::Item { key, .. } in &read.items {

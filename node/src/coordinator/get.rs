@@ -103,6 +103,7 @@ impl Coordinator {
     }
 
     async fn attempt_read(&self, key: &Bytes, options: Consistency) -> Result<Object, AttemptError> {
+        self.parts.replica.prefetch([key]).await;
         let own_copy = self.wait_for_own_copy(key).await;
         self.check_key(key)?;
         let installed = self.installed()?;
@@ -119,7 +120,14 @@ impl Coordinator {
     pub(super) fn read_now(&self, key: &Bytes, options: Consistency) -> Option<Object> {
         let own_copy = self.wait_for_own_copy(key).now_or_never()?;
         self.check_key(key).ok()?;
-        let read = |installed: &_| self.read_alone(installed, &self.key_read(installed, key, options, own_copy));
+        let read = |installed: &_| {
+            let key_read = self.key_read(installed, key, options, own_copy);
+            if self.parts.replica.needs_prefetch(key_read.token, key) {
+                None
+            } else {
+                self.read_alone(installed, &key_read)
+            }
+        };
         self.parts.ring.look(read)?
     }
 
@@ -133,6 +141,7 @@ impl Coordinator {
             // Most are alone, and need nothing that puts several together.
             return vec![self.read(key.clone(), options).await];
         }
+        self.parts.replica.prefetch(&keys).await;
         let mut own_copies = Vec::with_capacity(keys.len());
         for key in &keys {
             own_copies.push(self.wait_for_own_copy(key).await);

@@ -26,6 +26,7 @@ pub async fn call_blocked_clients(coordinator: Coordinator) {
                 // There is one after the other.
                 (usize::from(!replica.lines.is_taken(&awaited, now_ms)), now_ms)
             } else {
+                replica.prefetch([&awaited.key]).await;
                 let Ok(known) = replica.own_copy(&awaited.key) else { continue };
                 let Ok(object) = Object::decode(known.item.object) else { continue };
                 let object = replica.without_flushed(&awaited.key, object);

@@ -153,6 +153,7 @@ impl Coordinator {
         let token = installed.view.token(key);
         let placement_epoch = installed.view.placement_epoch(token);
         let replica = &self.parts.replica;
+        replica.prefetch([key]).await;
         let transactions = match write.causality {
             Causality::Overwrite if despite_transactions => Transactions::Ignored,
             // What a transaction has written, or may have, is replaced by another one.

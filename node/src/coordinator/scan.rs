@@ -94,7 +94,7 @@ impl Coordinator {
                 stored.map_err(|error| error.to_string())?;
             }
             let range = ScanRange { after, ..ScanRange::tokens(first.0, last.0) };
-            let page = self.parts.replica.engine().scan(Space::Data, &range, items_max, PAGE_BYTES_MAX);
+            let page = self.parts.replica.reader().scan(Space::Data, range, items_max, PAGE_BYTES_MAX).await;
             return page.map_err(|error| error.to_string());
         }
         let request = PageRequest {

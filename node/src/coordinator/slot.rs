@@ -217,6 +217,7 @@ impl Coordinator {
     async fn transact_here(&self, mut keys: Vec<Bytes>, transaction: Transaction) -> Result<Bytes, AttemptError> {
         keys.sort_unstable();
         keys.dedup();
+        self.parts.replica.prefetch(&keys).await;
         let lines = &self.parts.replica.lines;
         if let Some(standing) = transaction.standing {
             lines.let_others_go_first(&keys, standing, || self.parts.replica.now_ms()).await;

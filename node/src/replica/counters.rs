@@ -129,7 +129,30 @@ pub struct Weight {
     collections: u64,
 }
 
+/// How the change of one object changes the counts of its hash slot.
+#[derive(Clone, Copy, Debug)]
+pub struct Delta {
+    pub(super) live: i64,
+    pub(super) elsewhere: i64,
+    pub(super) database: u8,
+    pub(super) items: i64,
+    pub(super) bytes: i64,
+    pub(super) dead: i64,
+    /// When the collector has to look at the slot.
+    pub(super) due_ms: Option<u64>,
+}
+
 impl Weight {
+    /// Weight of an encoded object. One that is absent or cannot be decoded weighs nothing.
+    pub(super) fn of_stored(key: &[u8], encoded: Option<&Bytes>) -> Self {
+        let object = encoded.and_then(|encoded| Some((Object::decode(encoded.clone()).ok()?, encoded.len())));
+        object.map(|(object, bytes)| Self::of(key, &object, bytes)).unwrap_or_default()
+    }
+
+    pub(super) fn written(self) -> Hlc {
+        self.written
+    }
+
     /// Weight of a key with an object that takes `encoded_bytes`.
     #[must_use]
     pub fn of(key: &[u8], object: &Object, encoded_bytes: usize) -> Self {
@@ -173,35 +196,50 @@ impl Default for Counters {
 }
 
 impl Counters {
-    /// Replaces what was counted as `before` by `after`, at the place of `token`.
-    pub fn replace(&self, token: Token, before: Weight, after: Weight) {
-        let Some(count) = self.slots.get(usize::from(token.slot())) else { return };
-        count.live.fetch_add(after.live - before.live, Ordering::Relaxed);
-        let elsewhere = after.elsewhere - before.elsewhere;
-        if elsewhere != 0 {
-            count.elsewhere.fetch_add(elsewhere, Ordering::Relaxed);
+    /// Replaces what was counted as `before` by `after`, at the place of `token`. Returns the difference.
+    pub fn replace(&self, token: Token, before: Weight, after: Weight) -> Delta {
+        let dead_from_ms = after.dead_from_ms.filter(|&due_ms| due_ms > 0);
+        let notes_much = after.notes > self.notes_max.load(Ordering::Relaxed);
+        let notes_from_ms = notes_much.then_some(after.written.millis().saturating_add(NOTES_PAUSE_MS));
+        let leaves_pages = before.collections > 0 && before.collections != after.collections;
+        let delta = Delta {
+            live: after.live - before.live,
+            elsewhere: after.elsewhere - before.elsewhere,
             // Both are of the same key, or one is of none.
-            if let Some(count) = self.databases.get(usize::from(after.database.max(before.database))) {
-                count.fetch_add(elsewhere, Ordering::Relaxed);
-            }
-        }
-        count.items.fetch_add(after.items - before.items, Ordering::Relaxed);
-        count.bytes.fetch_add(after.bytes - before.bytes, Ordering::Relaxed);
-        count.dead.fetch_add(after.dead() - before.dead(), Ordering::Relaxed);
+            database: after.database.max(before.database),
+            items: after.items - before.items,
+            bytes: after.bytes - before.bytes,
+            dead: after.dead() - before.dead(),
+            due_ms: [dead_from_ms, after.due_from_ms, notes_from_ms, leaves_pages.then_some(0)]
+                .into_iter()
+                .flatten()
+                .min(),
+        };
+        self.apply(token.slot(), &delta);
+        let count = &self.slots[usize::from(token.slot())];
         count.since_flush.replace(0, &self.flushed_until[0], before, after);
         let database = after.database.max(before.database);
         if let Some(count) = self.databases_since_flush.get(usize::from(database)).filter(|_| database > 0) {
             count.replace(database, &self.flushed_until[usize::from(database)], before, after);
         }
-        let dead_from_ms = after.dead_from_ms.filter(|&due_ms| due_ms > 0);
-        let notes_much = after.notes > self.notes_max.load(Ordering::Relaxed);
-        let notes_from_ms = notes_much.then_some(after.written.millis().saturating_add(NOTES_PAUSE_MS));
-        if let Some(due_ms) = dead_from_ms.into_iter().chain(after.due_from_ms).chain(notes_from_ms).min() {
-            count.due_ms.fetch_min(due_ms, Ordering::Relaxed);
+        delta
+    }
+
+    /// Adds a difference to the counts of a hash slot, except those since the last flush.
+    pub(super) fn apply(&self, slot: u16, delta: &Delta) {
+        let Some(count) = self.slots.get(usize::from(slot)) else { return };
+        count.live.fetch_add(delta.live, Ordering::Relaxed);
+        if delta.elsewhere != 0 {
+            count.elsewhere.fetch_add(delta.elsewhere, Ordering::Relaxed);
+            if let Some(count) = self.databases.get(usize::from(delta.database)) {
+                count.fetch_add(delta.elsewhere, Ordering::Relaxed);
+            }
         }
-        // Its pages are left.
-        if before.collections > 0 && before.collections != after.collections {
-            count.due_ms.store(0, Ordering::Relaxed);
+        count.items.fetch_add(delta.items, Ordering::Relaxed);
+        count.bytes.fetch_add(delta.bytes, Ordering::Relaxed);
+        count.dead.fetch_add(delta.dead, Ordering::Relaxed);
+        if let Some(due_ms) = delta.due_ms {
+            count.due_ms.fetch_min(due_ms, Ordering::Relaxed);
         }
     }
 

@@ -9,7 +9,7 @@ mod announced;
 use super::counters::Sum;
 use super::{Counters, Replica, ReplicaError, token_and_key};
 use crate::fault_injection;
-use crate::storage::{Change, Engine, EngineError, ScanRange, Space, Submitted};
+use crate::storage::{Change, Engine, EngineError, ScanRange, Space, Submitted, Work};
 use announced::AnnouncedFlushes;
 use annulus_redis::database::{Database, is_of_another};
 use bytes::Bytes;
@@ -55,6 +55,17 @@ impl Flushed {
     fn raise_version(&self, databases: &[usize]) {
         let version = self.version.fetch_add(1, SeqCst) + 1;
         databases.iter().for_each(|&database| self.versions[database].store(version, SeqCst));
+    }
+
+    /// The times of all databases.
+    pub(super) fn times(&self) -> Vec<u64> {
+        self.until.iter().map(|until| until.load(SeqCst)).collect()
+    }
+
+    /// The same, if everything that these flushes hide has been removed.
+    pub(super) fn cleared_until(&self) -> Option<Vec<u64>> {
+        let _queuing = self.queuing.lock();
+        (!self.is_any_left()).then(|| self.times())
     }
 
     pub(super) fn newest(&self) -> Hlc {
@@ -104,7 +115,7 @@ impl Replica {
     /// The times, as nodes tell them to each other.
     #[must_use]
     pub fn flushed_until(&self) -> Vec<u64> {
-        self.flushed.until.iter().map(|until| until.load(SeqCst)).collect()
+        self.flushed.times()
     }
 
     /// The same if they have changed since `told`, which was zero at first; else nothing.
@@ -212,7 +223,7 @@ impl Replica {
         }
         for slots in unknown.chunks(SLOTS_AT_ONCE) {
             for &slot in slots {
-                shown += self.look_at_slot(slot, true)?;
+                shown += self.look_at_slot(slot, true).await?;
             }
             tokio::task::yield_now().await;
         }
@@ -245,28 +256,34 @@ impl Replica {
         let left: Vec<usize> = left.take(SLOTS_MAX).collect();
         self.committer().barrier().await?;
         for slot in left {
-            self.look_at_slot(slot, false)?;
+            self.look_at_slot(slot, false).await?;
             tokio::task::yield_now().await;
         }
         Ok(())
     }
 
     /// How many keys of database 0 are shown of a hash slot. Unless `all` are to be counted, it ends at the first that is hidden.
-    fn look_at_slot(&self, slot: usize, all: bool) -> Result<u64, EngineError> {
+    async fn look_at_slot(&self, slot: usize, all: bool) -> Result<u64, EngineError> {
         let left = &self.flushed.left[slot];
         let noted = left.load(SeqCst);
         let (first, last) = slot_tokens(u16::try_from(slot).unwrap_or_default());
-        let (mut shown, mut is_left) = (0, false);
-        self.engine().visit(Space::Data, &ScanRange::tokens(first, last), &mut |storage_key, encoded| {
-            if let Some((_, key)) = token_and_key(storage_key)
-                && let Ok(object) = Object::decode(Bytes::copy_from_slice(encoded))
-            {
-                let is_hidden = self.hides(key, &object);
-                is_left |= is_hidden;
-                shown += u64::from(!is_hidden && !is_of_another(key) && object.visible(0).is_some());
-            }
-            if is_left && !all { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-        })?;
+        let until = self.flushed_until();
+        let look = move |engine: &dyn Engine| {
+            let (mut shown, mut is_left) = (0, false);
+            engine.visit(Space::Data, &ScanRange::tokens(first, last), &mut |storage_key, encoded| {
+                if let Some((_, key)) = token_and_key(storage_key)
+                    && let Ok(object) = Object::decode(Bytes::copy_from_slice(encoded))
+                {
+                    let until = until.get(usize::from(Database::of(key).number())).copied().unwrap_or(0);
+                    let is_hidden = object.max_timestamp().is_some_and(|newest| newest <= Hlc(until));
+                    is_left |= is_hidden;
+                    shown += u64::from(!is_hidden && !is_of_another(key) && object.visible(0).is_some());
+                }
+                if is_left && !all { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            })?;
+            Ok::<_, EngineError>((shown, is_left))
+        };
+        let (shown, is_left) = self.reader().run(Work::Scan, look).await?;
         if !is_left {
             // Unless more was noted meanwhile.
             let _ = left.compare_exchange(noted, 0, SeqCst, SeqCst);

@@ -1,12 +1,10 @@
 //! Objects that go: of partitions that no list names this node for, and those whose deletion is collected.
 
-use super::{Replica, ReplicaError, Weight, token_and_key};
+use super::{Replica, ReplicaError, token_and_key};
 use crate::fault_injection;
 use crate::storage::Submitted;
 use bytes::Bytes;
-use dynamo::object::Object;
 use dynamo::reconcile::{item_hash, leaf};
-use dynamo::token::Token;
 
 impl Replica {
     /// Forgets an object for whose partition no list names this node, if it is what others have confirmed to have: `confirmed` has
@@ -21,7 +19,7 @@ impl Replica {
         confirmed: &mut [u64],
     ) -> Result<Option<Submitted>, ReplicaError> {
         let reservation = self.committer().reserve_control().await;
-        let Some((token, key)) = token_and_key(storage_key) else { return Ok(None) };
+        let Some((token, _)) = token_and_key(storage_key) else { return Ok(None) };
         Ok(self.objects.remove_if(storage_key, reservation, |value| {
             // Under the lock: a write that a newer ring lets in comes after this removal, not before it.
             let Some(installed) = self.ring.load() else { return false };
@@ -35,7 +33,6 @@ impl Replica {
                 return false;
             };
             *confirmed = confirmed.wrapping_sub(item_hash(storage_key, value));
-            self.uncount(token, key, value);
             true
         })?)
     }
@@ -52,21 +49,9 @@ impl Replica {
         decide: impl FnOnce(&Bytes) -> bool,
     ) -> Result<Option<Submitted>, ReplicaError> {
         let reservation = self.committer().reserve_control().await;
-        let Some((token, key)) = token_and_key(storage_key) else { return Ok(None) };
-        Ok(self.objects.remove_if(storage_key, reservation, |current| {
-            // Under the lock: what a newer ring lets in comes after this removal, not before it.
-            if self.ring.epoch() != epoch || !decide(current) {
-                return false;
-            }
-            self.uncount(token, key, current);
-            true
-        })?)
-    }
-
-    /// An object goes.
-    fn uncount(&self, token: Token, key: &[u8], value: &Bytes) {
-        if let Ok(object) = Object::decode(value.clone()) {
-            self.counters.replace(token, Weight::of(key, &object, value.len()), Weight::default());
-        }
+        // Under the lock: what a newer ring lets in comes after this removal, not before it.
+        Ok(self
+            .objects
+            .remove_if(storage_key, reservation, |current| self.ring.epoch() == epoch && decide(current))?)
     }
 }

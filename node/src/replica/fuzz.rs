@@ -4,7 +4,7 @@ use super::hints::{Hints, split_hint_key, target_and_token};
 use super::{ReplicaError, kept, split_storage_key, storage_key};
 use crate::config::Limits;
 use crate::replica::{Counters, Leaves, Objects, Overlay};
-use crate::storage::{Change, Committer, Engine, MemoryEngine, Space};
+use crate::storage::{Change, Committer, Engine, MemoryEngine, Reader, Space};
 use annulus_fuzz::{Noise, damaged, fuzz, within};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
@@ -96,8 +96,8 @@ async fn hints_among_damaged_ones(noise: &mut Noise) {
             overlay.committed(changes, stored.is_ok());
         })
     };
-    let hints = Hints::open(Objects::new(engine, committer, overlay), &limits).unwrap();
-    let page = |target| (target, hints.page(target, None, 100).unwrap());
+    let hints = Hints::open(Objects::new(Reader::new(engine).unwrap(), committer, overlay), &limits).unwrap();
+    let page = |target| (target, futures::executor::block_on(hints.page(target, None, 100)).unwrap());
     let pages: Vec<_> = hints.targets().into_iter().map(page).collect();
     assert!(pages.iter().all(|(_, page)| page.next.is_none()));
     let pages =

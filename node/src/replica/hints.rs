@@ -3,7 +3,7 @@
 //! A hint is stored under the incarnation it is for, then the storage key, and holds the merged object: so there is at
 //! most one hint per member and key, and delivering it twice is harmless.
 
-use super::{Objects, ReplicaError, split_storage_key, storage_key, token_and_key};
+use super::{Objects, Prefetch, ReplicaError, split_storage_key, storage_key, token_and_key};
 use crate::config::Limits;
 use crate::storage::{Engine, EngineError, ScanRange, Space, Submitted};
 use bytes::Bytes;
@@ -67,10 +67,10 @@ impl Hints {
     pub fn open(objects: Objects, limits: &Limits) -> Result<Self, EngineError> {
         let held = Arc::new(Held::none());
         objects.overlay.tell_of_taken_back({
-            let (held, engine) = (held.clone(), objects.engine.clone());
+            let (held, engine) = (held.clone(), objects.reader.engine().clone());
             Box::new(move |key, counted| held.correct(engine.as_ref(), key, counted))
         });
-        objects.engine.visit(Space::Hints, &ScanRange::everything(), &mut |key, value| {
+        objects.reader.engine().visit(Space::Hints, &ScanRange::everything(), &mut |key, value| {
             held.adjust(key, 1, signed(key.len() + value.len()));
             ControlFlow::Continue(())
         })?;
@@ -119,6 +119,7 @@ impl Hints {
         if bytes + incoming.len() as u64 > self.bytes_max {
             return Err(ReplicaError::HintsFull { bytes, bytes_max: self.bytes_max });
         }
+        self.prefetch(target, token, key).await;
         let reservation = self.objects.committer.reserve(16 + key.len() + incoming.len()).await?;
         let hint_key = hint_key(target, token, key);
         let counted = hint_key.clone();
@@ -137,6 +138,11 @@ impl Hints {
             Ok::<_, ReplicaError>((Some(encoded), ()))
         })?;
         Ok(submitted)
+    }
+
+    /// Prefetches the hint for a member, so that reading it does not wait for the disk.
+    pub fn prefetch(&self, target: Uuid, token: Token, key: &[u8]) -> Prefetch {
+        self.objects.prefetch(std::iter::once_with(|| hint_key(target, token, key)))
     }
 
     /// The object held for a member, encoded.
@@ -181,9 +187,14 @@ impl Hints {
     ///
     /// # Errors
     /// When the engine cannot be read.
-    pub fn page(&self, target: Uuid, after: Option<Bytes>, items_max: usize) -> Result<HintPage, EngineError> {
+    pub async fn page(
+        &self,
+        target: Uuid,
+        after: Option<Bytes>,
+        items_max: usize,
+    ) -> Result<HintPage, EngineError> {
         let range = ScanRange { after, ..ScanRange::prefix(target.as_bytes()) };
-        let page = self.objects.engine.scan(Space::Hints, &range, items_max, PAGE_BYTES_MAX)?;
+        let page = self.objects.reader.scan(Space::Hints, range, items_max, PAGE_BYTES_MAX).await?;
         let next = page.items.last().filter(|_| page.more).map(|(key, _)| key.clone());
         let hints = page.items.into_iter().filter_map(|(key, object)| split_hint_key(key, object)).collect();
         Ok(HintPage { hints, next })

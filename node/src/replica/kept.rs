@@ -1,52 +1,11 @@
-//! Counts and sums kept across a clean stop, so that the next start need not look at everything that is here.
-//!
-//! They are written as the last thing before the engine is closed, and deleted before the next start writes
-//! anything. So they are there only if they are those of what is in the engine: after a crash nothing is kept, and
-//! everything is counted anew.
+//! The encoding of counters and sums: the body of a [checkpoint](super::checkpoint), and what earlier releases keep across a clean stop.
 
-use super::{Counters, Leaves, Overlay};
-use crate::storage::{Change, Engine, EngineError, Space};
+use super::{Counters, Leaves};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-const KEY: &[u8] = b"sums";
 const VERSION: u8 = 3;
 /// The one before: databases are not told apart.
 const VERSION_BEFORE: u8 = 2;
-
-/// Takes up what a clean stop has kept. `None`: there is nothing, or nothing of use. Nothing is kept any more after this.
-///
-/// # Errors
-/// When the engine fails.
-pub(super) fn take(engine: &dyn Engine) -> Result<Option<(Counters, Leaves)>, EngineError> {
-    let Some(kept) = engine.get(Space::Meta, KEY)? else { return Ok(None) };
-    engine.commit(&[Change::Remove { space: Space::Meta, key: Bytes::from_static(KEY) }])?;
-    let taken = decode(kept);
-    if taken.is_none() {
-        tracing::warn!("cannot read saved counters; counting again");
-    }
-    Ok(taken)
-}
-
-/// Keeps the counts, once no commit can follow, if none has failed. Returns whether they were kept: not if something was counted
-/// that was never committed.
-///
-/// # Errors
-/// When the engine fails; then nothing is kept.
-pub(super) fn keep(
-    engine: &dyn Engine,
-    overlay: &Overlay,
-    counters: &Counters,
-    leaves: &Leaves,
-) -> Result<bool, EngineError> {
-    let value = encode(counters, leaves);
-    // What is counted is pending until it is committed; both change under one lock. Nothing is committed any more, so if nothing
-    // is pending after the look at the counts, they are those of what was committed.
-    if overlay.has_pending() {
-        return Ok(false);
-    }
-    engine.commit(&[Change::Put { space: Space::Meta, key: Bytes::from_static(KEY), value }])?;
-    Ok(true)
-}
 
 pub(super) fn encode(counters: &Counters, leaves: &Leaves) -> Bytes {
     let mut bytes = BytesMut::new();

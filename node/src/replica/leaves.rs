@@ -21,16 +21,15 @@ impl Default for Leaves {
 impl Leaves {
     /// An item has changed. Called under the lock of its key, so that no state of it is left out or counted twice.
     pub fn replace(&self, storage_key: &[u8], before: Option<&Bytes>, after: Option<&Bytes>) {
-        let hash = |object: Option<&Bytes>| object.map(|object| item_hash(storage_key, object));
-        self.replace_hash(storage_key, hash(before), hash(after));
+        let Some(token) = storage_key.first_chunk::<8>() else { return };
+        let hash = |object: Option<&Bytes>| object.map_or(0, |object| item_hash(storage_key, object));
+        self.add(leaf(Token(u64::from_be_bytes(*token))), hash(after).wrapping_sub(hash(before)));
     }
 
-    /// The same for items whose [`item_hash`] is known.
-    pub fn replace_hash(&self, storage_key: &[u8], before: Option<u64>, after: Option<u64>) {
-        let Some(token) = storage_key.first_chunk::<8>() else { return };
-        let difference = after.unwrap_or(0).wrapping_sub(before.unwrap_or(0));
+    /// Adds a difference of [`item_hash`]es to a leaf.
+    pub(super) fn add(&self, leaf: usize, difference: u64) {
         // Relaxed: no other memory depends on a sum.
-        self.sums[leaf(Token(u64::from_be_bytes(*token)))].fetch_add(difference, Ordering::Relaxed);
+        self.sums[leaf].fetch_add(difference, Ordering::Relaxed);
     }
 
     /// Writes all sums down.

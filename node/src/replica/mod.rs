@@ -10,6 +10,7 @@
 mod actors;
 mod ahead;
 mod changes;
+mod checkpoint;
 mod counters;
 mod dating;
 mod disk_space;
@@ -21,9 +22,11 @@ mod grace_period;
 mod hints;
 mod kept;
 mod leaves;
+mod ledger;
 mod lines;
 mod notes;
 mod objects;
+mod prefetch;
 mod read_leases;
 mod recount;
 mod storage_key;
@@ -33,13 +36,13 @@ mod update;
 
 pub use ahead::SKEW_TOLERATED_MS;
 pub use changes::{Changes, Names};
-pub use counters::{Counters, NOTES_PAUSE_MS, SlotScan, Sum, Weight};
+pub use counters::{Counters, Delta, NOTES_PAUSE_MS, SlotScan, Sum, Weight};
 pub use dating::PROPOSAL_AGE_MAX_MS;
 pub use grace_period::{GracePeriod, OperationGuard};
 pub use hints::{HeldHint, HintPage, Hints};
 pub use leaves::Leaves;
 pub use lines::{Lines, Standing};
-pub use objects::{Hashed, Objects, Overlay, RecordChange};
+pub use objects::{Hashed, Objects, Overlay, Prefetch, RecordChange};
 pub use read_leases::{Alone, Here, NodeId, READ_LEASE_TERM, ReadLeases};
 pub use storage_key::{split_storage_key, storage_key, token_and_key};
 pub(crate) use transaction::slot_token;
@@ -49,7 +52,7 @@ pub use update::{Coordinated, Transactions};
 use crate::config::Limits;
 use crate::fault_injection;
 use crate::ring_state::{Installed, RingState};
-use crate::storage::{ActorIds, Change, Committer, Engine, EngineError, StorageError};
+use crate::storage::{ActorIds, Change, Committer, Engine, EngineError, Reader, StorageError};
 use actors::Actors;
 use ahead::Ahead;
 use annulus_redis::store::ObjectBounds;
@@ -60,8 +63,10 @@ use dynamo::reconcile::leaf;
 use dynamo::ring::{LEVEL_FIRST, LEVEL_NOTES};
 use dynamo::token::{SLOTS, Token, slot_tokens};
 use flushed::Flushed;
+use ledger::Ledger;
 use notes::RemovedNotes;
 use parking_lot::Mutex;
+use prefetch::MessageQueues;
 use std::cmp::Ordering;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -92,10 +97,11 @@ pub struct Replica {
     pub read_leases: ReadLeases,
     unreplicated: Unreplicated,
     records: Records,
+    message_queues: MessageQueues,
     ring: Arc<RingState>,
     actors: Actors,
     counters: Arc<Counters>,
-    flushed: Flushed,
+    flushed: Arc<Flushed>,
     leaves: Arc<Leaves>,
     grace_period: Arc<GracePeriod>,
     clock: Mutex<Clock>,
@@ -194,40 +200,33 @@ impl Overlays {
 }
 
 impl Replica {
-    /// Puts a replica store together and counts what it holds, unless the counts were [kept](Replica::keep_counts).
+    /// Puts a replica store together and restores its counts from their checkpoint. Without one, it reads all objects.
     ///
     /// # Errors
     /// When the engine cannot be read.
     pub fn open(parts: ReplicaParts, limits: &Limits) -> Result<Self, EngineError> {
         let ReplicaParts { engine, committer, overlays, ring, actor_ids, wall } = parts;
-        let objects = |overlay| Objects::new(engine.clone(), committer.clone(), overlay);
+        let reader = Reader::new(engine.clone())?;
+        let objects = |overlay| Objects::new(reader.clone(), committer.clone(), overlay);
         let hints = Hints::open(objects(overlays.hints), limits)?;
-        let flushed = Flushed::open(engine.as_ref())?;
-        let (counters, leaves) = match kept::take(engine.as_ref())? {
-            Some(kept) => {
-                kept.0.all_are_since(flushed.of_first(), Hlc::from_wall(millis(wall())));
-                kept
-            }
-            None => {
-                let counted = recount::count(engine.as_ref(), flushed.of_first())?;
-                flushed.look_for_what_is_left(&counted.0, &[]);
-                counted
-            }
-        };
+        let (flushed, now) = (Arc::new(Flushed::open(engine.as_ref())?), Hlc::from_wall(millis(wall())));
+        let (counters, leaves) = checkpoint::restore(engine.as_ref(), committer.change_log(), &flushed, now)?;
         let mut clock = Clock::default();
         clock.pass(flushed.newest());
         let (counters, leaves) = (Arc::new(counters), Arc::new(leaves));
         recount::correct_after_failures(&overlays.data, &engine, &counters, &leaves);
+        let ledger = Ledger { counters: counters.clone(), leaves: leaves.clone(), flushed: flushed.clone() };
         let incarnation = ring.incarnation().as_u64_pair().1;
         let replica = Self {
             actors: Actors::new(incarnation, actor_ids, committer.clone()),
-            objects: objects(overlays.data).with_leaves(leaves.clone()),
+            objects: objects(overlays.data).with_ledger(ledger),
             hints,
             lines: Lines::default(),
             changes: Changes::default(),
             read_leases: ReadLeases::default(),
             unreplicated: Unreplicated::default(),
             records: Records::open(objects(overlays.slots))?,
+            message_queues: MessageQueues::default(),
             ring,
             counters,
             flushed,
@@ -257,23 +256,10 @@ impl Replica {
         self.actors.grow(self.now_ms())
     }
 
-    /// Keeps the counts for the next start. To be called once the committer is closed and nothing else writes. Returns
-    /// whether they were kept; if not, they are recreated.
-    ///
-    /// # Errors
-    /// When the engine fails; then nothing is kept.
-    pub fn keep_counts(&self) -> Result<bool, EngineError> {
-        // What is counted and not shown has to be found again.
-        if self.failed_commits() > 0 || self.flushed.is_any_left() {
-            return Ok(false);
-        }
-        kept::keep(self.engine().as_ref(), &self.objects.overlay, &self.counters, &self.leaves)
-    }
-
-    /// The engine, for scans.
+    /// The engine. Its reads block: see [`Replica::reader`].
     #[must_use]
     pub fn engine(&self) -> &Arc<dyn Engine> {
-        &self.objects.engine
+        self.reader().engine()
     }
 
     /// The queue in front of the engine.

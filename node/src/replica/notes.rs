@@ -1,6 +1,6 @@
 //! Notes of writes of which nothing is left, as members have [found](crate::tombstones) together: they go here.
 
-use super::{Replica, ReplicaError, Weight, token_and_key};
+use super::{Replica, ReplicaError, token_and_key};
 use crate::storage::Submitted;
 use bytes::Bytes;
 use dynamo::object::{Context, Object};
@@ -91,21 +91,18 @@ impl Replica {
         holders: Vec<u64>,
     ) -> Result<Option<Submitted>, ReplicaError> {
         let reservation = self.committer().reserve_control().await;
-        let Some((token, key)) = token_and_key(storage_key) else { return Ok(None) };
+        let Some((_, key)) = token_and_key(storage_key) else { return Ok(None) };
         let removed = Removed { at: Instant::now(), notes, holders };
         let decide = |current: Option<Bytes>| {
             // Under the lock: by a newer ring, others may hold it.
             let Some(current) = current.filter(|_| self.ring.epoch() == epoch) else { return Ok((None, ())) };
-            let before = Object::decode(current.clone())?;
+            let before = Object::decode(current)?;
             let after = removed.remove(&before);
             if after == before {
                 return Ok((None, ()));
             }
-            let encoded = after.encode();
-            let weights = [Weight::of(key, &before, current.len()), Weight::of(key, &after, encoded.len())];
-            self.counters.replace(token, weights[0], weights[1]);
             self.removed_notes.add(key, removed);
-            Ok::<_, ReplicaError>((Some(encoded), ()))
+            Ok::<_, ReplicaError>((Some(after.encode()), ()))
         };
         Ok(self.objects.update(storage_key.clone(), reservation, decide)?.1)
     }

@@ -1,5 +1,5 @@
 //! Objects of one keyspace with atomic read-modify-write per key. No lock is held across I/O but while a change reads an object that is not
-//! cached.
+//! cached, which callers avoid by a [prefetch](Objects::prefetch).
 //!
 //! A change is computed under the lock of its key's shard, put into an overlay of pending objects, and queued for the
 //! committer before the lock is let go: so the queue's order is the order of the changes, and the next change of the key
@@ -12,10 +12,11 @@ mod record;
 
 pub use record::RecordChange;
 
-use super::leaves::Leaves;
-use crate::storage::{Change, Committer, Engine, EngineError, Reservation, Space, Submitted};
+use super::ledger::Ledger;
+use crate::storage::{Change, Committer, EngineError, Reader, Reservation, Space, Submitted, Work};
 use bytes::{BufMut, Bytes, BytesMut};
 use dynamo::reconcile::item_hash;
+use futures::future::{BoxFuture, FutureExt, OptionFuture, join_all};
 use parking_lot::{Mutex, MutexGuard};
 use quick_cache::Weighter;
 use quick_cache::unsync::{Cache, DefaultLifecycle};
@@ -27,6 +28,12 @@ const SHARDS: usize = 256;
 
 /// Bytes that a cached object is counted with besides its key and value.
 const CACHED_OVERHEAD_BYTES: usize = 128;
+
+/// The most threads that one prefetch uses, so that a large one leaves some for others.
+const PREFETCH_THREADS_MAX: usize = 16;
+
+/// Resolves when some objects are cached; at once if nothing had to be fetched.
+pub type Prefetch = OptionFuture<BoxFuture<'static, ()>>;
 
 /// Pending and cached objects of one keyspace, shared with the committer's callback.
 pub struct Overlay {
@@ -223,29 +230,29 @@ fn same_allocation(pending: Option<&Hashed>, committed: Option<&Bytes>) -> bool 
 }
 
 /// Objects of one keyspace.
+#[derive(Clone)]
 pub struct Objects {
-    pub(super) engine: Arc<dyn Engine>,
+    pub(super) reader: Reader,
     pub(super) committer: Committer,
     pub(super) overlay: Arc<Overlay>,
-    leaves: Option<Arc<Leaves>>,
+    ledger: Option<Ledger>,
 }
 
 impl Objects {
     /// Objects of the overlay's keyspace.
     #[must_use]
-    pub fn new(engine: Arc<dyn Engine>, committer: Committer, overlay: Arc<Overlay>) -> Self {
-        Self { engine, committer, overlay, leaves: None }
+    pub fn new(reader: Reader, committer: Committer, overlay: Arc<Overlay>) -> Self {
+        Self { reader, committer, overlay, ledger: None }
     }
 
-    /// The same, with leaves that follow each change.
-    #[must_use]
-    pub fn with_leaves(self, leaves: Arc<Leaves>) -> Self {
-        Self { leaves: Some(leaves), ..self }
+    /// The same, with a ledger that accounts for each change.
+    pub(super) fn with_ledger(self, ledger: Ledger) -> Self {
+        Self { ledger: Some(ledger), ..self }
     }
 
-    fn update_leaves(&self, key: &Bytes, before: Option<u64>, after: Option<u64>) {
-        if let Some(leaves) = &self.leaves {
-            leaves.replace_hash(key, before, after);
+    fn account(&self, key: &[u8], before: Option<&Hashed>, after: Option<&Hashed>, log: &mut Vec<u8>) {
+        if let Some(ledger) = &self.ledger {
+            ledger.record(key, before, after, log);
         }
     }
 
@@ -262,7 +269,7 @@ impl Objects {
             }
             (shard.committed, shard.hash(key).flatten(), shard.cached_bytes_max)
         };
-        let Some(value) = self.engine.get(self.overlay.space, key)? else { return Ok(None) };
+        let Some(value) = self.reader.get(self.overlay.space, key)? else { return Ok(None) };
         // Whether it cannot have changed since the engine was asked.
         let is_same = |shard: &Shard| shard.committed == committed && !shard.pending.contains_key(key);
         if let Some(hash) = hash.filter(|_| is_same(&shard.lock())) {
@@ -278,6 +285,33 @@ impl Objects {
             shard.cache(key, found.clone());
         }
         Ok(Some(found))
+    }
+
+    /// Whether a key can be read without the engine.
+    #[must_use]
+    pub fn is_cached(&self, key: &[u8]) -> bool {
+        self.overlay.shard(key).lock().get(key).is_some()
+    }
+
+    /// While the disk is slow, reads keys on other threads. That caches the objects; for absent and very large ones, the engine and the
+    /// kernel cache the blocks. Errors are left to the read that follows.
+    pub fn prefetch(&self, keys: impl IntoIterator<Item = Bytes>) -> Prefetch {
+        if !self.reader.is_slow() {
+            return None.into();
+        }
+        let missing: Vec<Bytes> = keys.into_iter().filter(|key| !self.is_cached(key)).collect();
+        if missing.is_empty() {
+            return None.into();
+        }
+        let objects = self.clone();
+        let fetch_all = async move {
+            let fetches = missing.chunks(missing.len().div_ceil(PREFETCH_THREADS_MAX)).map(|keys| {
+                let (cached, keys) = (objects.clone(), keys.to_vec());
+                objects.reader.run(Work::Lookup, move |_| keys.iter().for_each(|key| drop(cached.read(key))))
+            });
+            join_all(fetches.collect::<Vec<_>>()).await;
+        };
+        Some(fetch_all.boxed()).into()
     }
 
     /// The hash of the newest value of a key, durable or not.
@@ -301,7 +335,7 @@ impl Objects {
             Some(hash) => Hashed { value, hash },
             None => Hashed::new(key, value),
         };
-        Ok(self.engine.get(self.overlay.space, key)?.map(known))
+        Ok(self.reader.get(self.overlay.space, key)?.map(known))
     }
 
     /// Changes one key: `decide` sees the newest value and says what to store, `None` to leave it as it is. The second is `None` if
@@ -336,10 +370,11 @@ impl Objects {
         let mut shard = self.overlay.shard(key).lock();
         let current = self.current(&shard, key)?;
         let Some(current) = current.filter(|current| decide(&current.value)) else { return Ok(None) };
-        self.update_leaves(key, Some(current.hash), None);
+        let mut log = Vec::new();
+        self.account(key, Some(&current), None, &mut log);
         let change = Change::Remove { space: self.overlay.space, key: key.clone() };
         shard.pending.insert(key.clone(), None);
-        Ok(Some(self.committer.submit(vec![change], reservation)))
+        Ok(Some(self.committer.submit_logged(vec![change], &log, reservation)))
     }
 }
 
@@ -347,7 +382,7 @@ impl Objects {
 mod tests {
     use super::*;
     use crate::config::Limits;
-    use crate::storage::MemoryEngine;
+    use crate::storage::{Engine, MemoryEngine};
     use std::time::Duration;
 
     const COMMIT_TIME: Duration = Duration::from_millis(5);
@@ -367,7 +402,7 @@ mod tests {
             Committer::inline(engine.clone(), &Limits::default(), COMMIT_TIME, move |changes, stored| {
                 told.committed(changes, stored.is_ok());
             });
-        (Objects::new(engine.clone(), committer, overlay), engine)
+        (Objects::new(Reader::new(engine.clone()).unwrap(), committer, overlay), engine)
     }
 
     async fn put(objects: &Objects, number: u64, value: &'static [u8]) -> Submitted {

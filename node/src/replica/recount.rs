@@ -1,11 +1,10 @@
-//! Counting what is here from the engine: at the start, and what a failed commit has left uncertain.
+//! Counting what is here from the engine: at a start without a checkpoint, and what a failed commit has left uncertain.
 
 use super::{Counters, Leaves, Overlay, Weight, token_and_key};
 use crate::storage::{Engine, EngineError, ScanRange, Space};
 use annulus_redis::collections::is_page;
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
-use dynamo::object::Object;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
@@ -48,7 +47,7 @@ fn count_range(
     engine.visit(Space::Data, &ScanRange::tokens(first_token, last_token), &mut |storage_key, value| {
         if let Some((token, key)) = token_and_key(storage_key) {
             let value = Bytes::copy_from_slice(value);
-            counters.replace(token, Weight::default(), weight(key, Some(&value)));
+            counters.replace(token, Weight::default(), Weight::of_stored(key, Some(&value)));
             leaves.replace(storage_key, None, Some(&value));
             // Its collection may be gone, which nobody remembers.
             if is_page(key) {
@@ -72,13 +71,8 @@ pub(super) fn correct_after_failures(
         // An engine that cannot be read is reopened, and everything is counted then.
         let Ok(actual) = engine.get(Space::Data, storage_key) else { return };
         leaves.replace(storage_key, counted, actual.as_ref());
-        counters.replace(token, weight(key, counted), weight(key, actual.as_ref()));
+        counters.replace(token, Weight::of_stored(key, counted), Weight::of_stored(key, actual.as_ref()));
     }));
-}
-
-fn weight(key: &[u8], encoded: Option<&Bytes>) -> Weight {
-    let object = encoded.and_then(|encoded| Some((Object::decode(encoded.clone()).ok()?, encoded.len())));
-    object.map(|(object, bytes)| Weight::of(key, &object, bytes)).unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -86,7 +80,7 @@ mod tests {
     use super::*;
     use crate::replica::kept;
     use crate::storage::{FjallEngine, FjallOptions, MemoryEngine};
-    use dynamo::object::{Actor, Payload, Value};
+    use dynamo::object::{Actor, Object, Payload, Value};
     use dynamo::token::SLOTS;
 
     #[test]

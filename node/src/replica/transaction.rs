@@ -4,7 +4,7 @@
 //! A record is kept beside the objects and committed together with those that change with it. What a batch writes is merged
 //! like what comes from any other replica, but only once the batch is decided; until then its keys are not read here.
 
-use super::{Objects, RecordChange, Replica, ReplicaError, Weight, storage_key, token_and_key};
+use super::{Objects, RecordChange, Replica, ReplicaError, storage_key, token_and_key};
 use crate::storage::{EngineError, Purpose, ScanRange, Space, Submitted};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
@@ -12,6 +12,7 @@ use dynamo::object::{CodecError, Object};
 use dynamo::token::{SLOTS, Token, slot, slot_tokens};
 use dynamo::transaction::{Answer, BallotNumber, BatchId, Item, Message, OwnCopy, Proposal, Record, Rejection};
 use futures::future::try_join_all;
+use std::convert::Infallible;
 use std::ops::{ControlFlow, RangeInclusive};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -40,7 +41,7 @@ impl Records {
                 slot.store(true, Ordering::Release);
             }
         };
-        objects.engine.visit(Space::Slots, &ScanRange::everything(), &mut |key, record| {
+        objects.reader.engine().visit(Space::Slots, &ScanRange::everything(), &mut |key, record| {
             let record = Record::decode(Bytes::copy_from_slice(record));
             if record.is_ok_and(|record| record.undecided().is_some()) {
                 mark(&undecided, key);
@@ -105,6 +106,7 @@ impl Replica {
         message: Message,
         placement_epoch: u64,
     ) -> Result<(Answer, Option<Submitted>), ReplicaError> {
+        let _turn = self.prefetch_for(slot, &message).await;
         match message {
             Message::Prepare(ballot) => {
                 let promise = |record: &mut Record| match record.promise(ballot) {
@@ -225,7 +227,7 @@ impl Replica {
             true => self.committer().reserve_control().await,
             false => self.committer().reserve_for(purpose, bytes + RECORD_BYTES).await?,
         };
-        let (mut weights, mut newest, mut is_decided, mut has_ended) = (Vec::new(), Vec::new(), false, false);
+        let (mut newest, mut is_decided, mut has_ended) = (Vec::new(), false, false);
         let mut keys = Vec::new();
         let decide = |current: Option<Bytes>| {
             placement_epoch.map_or(Ok(()), |placement_epoch| self.admit(slot_token(slot), placement_epoch))?;
@@ -252,17 +254,10 @@ impl Replica {
             let merged = self.merged(token, key, current, incoming, &object)?;
             newest.push(object);
             keys.push(storage_key.slice_ref(key));
-            Ok::<_, ReplicaError>(merged.map(|(encoded, [before, after])| {
-                weights.push((token, before, after));
-                encoded
-            }))
+            Ok::<_, ReplicaError>(merged)
         };
         let changed =
             self.records.objects.update_with(slot_key(slot), &self.objects, reservation, decide, merge)?;
-        // Sums: in whatever order they are added up.
-        weights.into_iter().for_each(|(token, before, after): (Token, Weight, Weight)| {
-            self.counters.replace(token, before, after);
-        });
         newest.iter().for_each(|object| self.observe_object(object));
         keys.iter().zip(&newest).for_each(|(key, object)| self.note_hidden(slot, key, object));
         self.lines.changed(&keys);
@@ -285,6 +280,13 @@ impl Replica {
         // be older than the flush.
         let hash = known.hash.wrapping_add(self.flushed.of(key).0);
         Ok(OwnCopy { item: Item { key: key.clone(), object: known.value }, hash })
+    }
+
+    /// The keys of the last batch that was accepted on a slot, and of the one before it. A record that cannot be read has none.
+    pub(super) fn keys_of_last_batch(&self, slot: u16) -> Vec<Bytes> {
+        let found = self.records.look(slot, |record| record.found(|_| Ok::<_, Infallible>(Bytes::new())));
+        let Ok(Ok(Some(batch))) = found else { return Vec::new() };
+        batch.items.into_iter().chain(batch.before).map(|item| item.key).collect()
     }
 
     fn token_of(&self, key: &[u8]) -> Token {
@@ -420,7 +422,7 @@ impl Replica {
     }
 }
 
-fn slot_key(slot: u16) -> Bytes {
+pub(super) fn slot_key(slot: u16) -> Bytes {
     Bytes::copy_from_slice(&slot.to_be_bytes())
 }
 

@@ -1,7 +1,7 @@
 //! What is written here: another replica's object, which is merged, and a client's value, which replaces what it has seen. And what a
 //! transaction makes of a key, which is stored once that is decided.
 
-use super::{ANYWHERE, Replica, ReplicaError, Weight, storage_key};
+use super::{ANYWHERE, Replica, ReplicaError, storage_key};
 use crate::fault_injection;
 use crate::storage::{Purpose, Submitted};
 use annulus_redis::store::{Causality, Write};
@@ -51,10 +51,11 @@ impl Replica {
         incoming: Bytes,
         placement_epoch: u64,
     ) -> Result<Option<Submitted>, ReplicaError> {
+        self.prefetch([key]).await;
         self.merge_for(Purpose::Data, token, key, incoming, placement_epoch).await
     }
 
-    /// Like [`Replica::merge`], with the purpose that a live object has if the disk is full.
+    /// Like [`Replica::merge`], with the purpose that a live object has if the disk is full. The caller [prefetches](Replica::prefetch) the key.
     ///
     /// # Errors
     /// [`ReplicaError`]; nothing was stored.
@@ -71,10 +72,9 @@ impl Replica {
         let reservation = self.committer().reserve_for(purpose, key.len() + incoming.len()).await?;
         let ((), submitted) = self.objects.update(storage_key(token, key), reservation, |current| {
             self.admit(token, placement_epoch)?;
-            let Some((encoded, [before, after])) = self.merged(token, key, current, incoming, &object)? else {
+            let Some(encoded) = self.merged(token, key, current, incoming, &object)? else {
                 return Ok((None, ()));
             };
-            self.counters.replace(token, before, after);
             self.note_hidden(token.slot(), key, &object);
             Ok::<_, ReplicaError>((Some(encoded), ()))
         })?;
@@ -102,8 +102,8 @@ impl Replica {
         }
     }
 
-    /// What to store in place of what is here when another replica's object comes, and what counts before and after; `None`:
-    /// there is nothing new in it. To be called under the lock of the key.
+    /// What to store in place of what is here when another replica's object comes; `None`: there is nothing new in it.
+    /// To be called under the lock of the key.
     pub(super) fn merged(
         &self,
         token: Token,
@@ -111,16 +111,15 @@ impl Replica {
         current: Option<Bytes>,
         incoming: Bytes,
         object: &Object,
-    ) -> Result<Option<(Bytes, [Weight; 2])>, CodecError> {
+    ) -> Result<Option<Bytes>, CodecError> {
         let Some(current) = current else {
             self.actors.invalidate_actor(token, None, object);
-            let after = Weight::of(key, object, incoming.len());
-            return Ok(Some((incoming, [Weight::default(), after])));
+            return Ok(Some(incoming));
         };
         if current == incoming {
             return Ok(None);
         }
-        let mine = Object::decode(current.clone())?;
+        let mine = Object::decode(current)?;
         self.actors.invalidate_actor(token, Some(&mine), object);
         let mut merged = mine.merge(object);
         if fault_injection::is("merge-drops-sibling") && mine.max_timestamp() < object.max_timestamp() {
@@ -136,9 +135,7 @@ impl Replica {
         if merged == mine {
             return Ok(None);
         }
-        let encoded = if merged == *object { incoming } else { merged.encode() };
-        let weights = [Weight::of(key, &mine, current.len()), Weight::of(key, &merged, encoded.len())];
-        Ok(Some((encoded, weights)))
+        Ok(Some(if merged == *object { incoming } else { merged.encode() }))
     }
 
     /// Coordinates a client's write as a replica: discards what it replaces, gives it a dot, queues the result. The [`Submitted`]
@@ -166,7 +163,6 @@ impl Replica {
         };
         let (written, durable) = self.objects.update(storage_key(token, key), reservation, |current| {
             self.admit(token, placement_epoch)?;
-            let current_len = current.as_ref().map_or(0, Bytes::len);
             let before = current.map(Object::decode).transpose()?;
             if let Transactions::Refuse { failed_commits } = transactions {
                 if before.as_ref().is_some_and(Object::is_of_transactions) {
@@ -177,8 +173,6 @@ impl Replica {
                 }
             }
             let result = self.replace(token, key, before.as_ref(), undecided, write, dating)?;
-            let weight = before.as_ref().map(|object| Weight::of(key, object, current_len)).unwrap_or_default();
-            self.counters.replace(token, weight, Weight::of(key, &result.object, result.encoded.len()));
             self.note_hidden(token.slot(), key, &result.object);
             Ok::<_, ReplicaError>((Some(result.encoded.clone()), result))
         })?;

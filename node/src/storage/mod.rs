@@ -1,14 +1,16 @@
 //! Where objects are kept: an ordered store on one disk, the queue that makes writes durable in groups, and the
 //! identity of the directory they are in.
 //!
-//! Writes go through a [`Committer`], which makes all that is queued durable with one flush of the disk; reads go to the [`Engine`]
-//! directly.
+//! Writes go through a [`Committer`], which makes all that is queued durable with one flush of the disk; reads go through a [`Reader`],
+//! which moves those that wait for the disk to other threads.
 
 mod actor_ids;
+mod change_log;
 mod committer;
 mod directory;
 mod disk_guard;
 mod error;
+mod reader;
 mod stats;
 
 pub use actor_ids::ActorIds;
@@ -16,8 +18,10 @@ pub use annulus_engine::{
     Advice, Change, DiskSpace, Engine, EngineError, FjallEngine, FjallOptions, Frozen, KEY_BYTES_MAX, Live,
     MemoryEngine, Page, ScanRange, Scanned, Space, Spaces, now_ms,
 };
+pub use change_log::ChangeLog;
 pub use committer::{Committer, OnDurable, Reservation, Submitted};
 pub use directory::{DataDirectory, DirectoryError};
 pub use disk_guard::Purpose;
 pub use error::StorageError;
+pub use reader::{Reader, Work};
 pub use stats::{DiskMetrics, StorageStats};

@@ -7,7 +7,7 @@ use super::pull::Puller;
 use crate::peers::{CallError, Peers, call, unreadable};
 use crate::replica::{storage_key, token_and_key};
 use crate::ring_state::Installed;
-use crate::storage::{EngineError, Frozen, ScanRange, Space};
+use crate::storage::{Engine, EngineError, Frozen, ScanRange, Space, Work};
 use annulus_proto::uuid_bytes;
 use annulus_proto::v1::{ExportRequest, PageReply, SlotRange};
 use annulus_redis::database::Database;
@@ -63,11 +63,13 @@ pub async fn export(
     let slots = first.slots.clone().ok_or_else(|| Status::invalid_argument("no hash slots were named"))?;
     let until = Instant::now() + EXPORT_MAX;
     let mut export = Export::begin(puller, &slots).await?;
-    let (pages, replies) = mpsc::channel(1);
+    let ((pages, replies), reader) = (mpsc::channel(1), puller.replica.reader().clone());
     tokio::spawn(async move {
         let mut request = first;
         loop {
-            let page = export.answer(&request).map_err(unreadable);
+            let answer = move |_: &dyn Engine| (export.answer(&request).map_err(unreadable), export);
+            let page;
+            (page, export) = reader.run(Work::Scan, answer).await;
             let is_last = page.is_err();
             if !matches!(timeout(IDLE_MAX, pages.send(page)).await, Ok(Ok(()))) || is_last {
                 return;

@@ -4,9 +4,9 @@ use super::packed::Packer;
 use super::pull::Puller;
 use super::span::{Span, check_lists, sum_of_all};
 use crate::peers::unreadable;
-use crate::replica::{Replica, token_and_key};
+use crate::replica::token_and_key;
 use crate::ring_state::{Installed, RingState};
-use crate::storage::{Purpose, ScanRange, Space};
+use crate::storage::{Engine, Purpose, ScanRange, Space, Work};
 use annulus_proto::uuid_from;
 use annulus_proto::v1::{CompareReply, CompareRequest, ItemRange, PullReply, PullRequest, TakeReply, TakeRequest};
 use bytes::Bytes;
@@ -74,14 +74,16 @@ pub async fn pull(puller: &Puller, request: PullRequest) -> Result<PullReply, St
         // What is queued is applied to the engine, where scans see it.
         replica.committer().barrier().await?;
     }
-    let mut page = Page { packer: Packer::new(request.bytes_max), looked_at: 0, last: Vec::new() };
-    let mut more = false;
-    for range in &request.ranges {
-        more = page.add(replica, range, &request.after).map_err(unreadable)?;
-        if more {
-            break;
+    let read = move |engine: &dyn Engine| {
+        let mut page = Page { packer: Packer::new(request.bytes_max), looked_at: 0, last: Vec::new() };
+        for range in &request.ranges {
+            if page.add(engine, range, &request.after)? {
+                return Ok((page, true));
+            }
         }
-    }
+        Ok((page, false))
+    };
+    let (page, more) = replica.reader().run(Work::Scan, read).await.map_err(unreadable)?;
     if more {
         puller.note_fetch(sender);
     }
@@ -103,7 +105,7 @@ impl Page {
     /// Adds what the sender lacks of a range, behind a storage key. Returns whether there is more than the page takes.
     fn add(
         &mut self,
-        replica: &Replica,
+        engine: &dyn Engine,
         asked: &ItemRange,
         after: &Bytes,
     ) -> Result<bool, crate::storage::EngineError> {
@@ -114,7 +116,7 @@ impl Page {
         let range = ScanRange::tokens(asked.first_token, asked.last_token);
         let range = ScanRange { after: begun.then(|| after.clone()), ..range };
         let mut more = false;
-        replica.engine().visit(Space::Data, &range, &mut |storage_key, object| {
+        engine.visit(Space::Data, &range, &mut |storage_key, object| {
             if self.packer.is_full() || self.looked_at >= LOOKED_AT_BYTES_MAX {
                 more = true;
                 return ControlFlow::Break(());

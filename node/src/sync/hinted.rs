@@ -100,7 +100,7 @@ impl Delivery {
     async fn page(&self, target: Uuid, after: Option<Bytes>, walked: &mut Walked) -> (u64, Option<Bytes>) {
         // What is read here is on its way until the last of it is stored.
         let _operation = self.puller.replica.begin_operation();
-        let page = match self.puller.replica.hints.page(target, after, PAGE_HINTS_MAX) {
+        let page = match self.puller.replica.hints.page(target, after, PAGE_HINTS_MAX).await {
             Ok(page) => page,
             Err(error) => {
                 tracing::warn!(%error, "cannot read hints");

@@ -6,7 +6,7 @@ use super::pull::CALL_TIMEOUT;
 use crate::peers::{CallError, Peers, call, unreadable};
 use crate::replica::{Replica, ReplicaError, token_and_key};
 use crate::ring_state::RingState;
-use crate::storage::{Page, ScanRange, Space};
+use crate::storage::{Engine, Page, ScanRange, Space, Work};
 use annulus_proto::uuid_bytes;
 use annulus_proto::v1::{PageReply, PageRequest};
 use dynamo::preference::MemberIndex;
@@ -62,18 +62,20 @@ pub async fn page(ring: &RingState, replica: &Replica, request: PageRequest) -> 
     let after = (!request.after.is_empty()).then(|| request.after.clone());
     let range = ScanRange { after, ..ScanRange::tokens(request.first_token, request.last_token) };
     let items_max = request.items_max.clamp(1, PAGE_ITEMS_MAX) as usize;
-    let (mut packer, mut more) = (Packer::new(request.bytes_max.into()), false);
-    let visited = replica.engine().visit(Space::Data, &range, &mut |storage_key, object| {
-        if packer.items() >= items_max || packer.is_full() {
-            more = true;
-            return ControlFlow::Break(());
-        }
-        if let Some((_, key)) = token_and_key(storage_key) {
-            packer.push(key, object);
-        }
-        ControlFlow::Continue(())
-    });
-    visited.map_err(unreadable)?;
-    let (packed, checksum) = packer.finish();
+    let read = move |engine: &dyn Engine| {
+        let (mut packer, mut more) = (Packer::new(request.bytes_max.into()), false);
+        let visited = engine.visit(Space::Data, &range, &mut |storage_key, object| {
+            if packer.items() >= items_max || packer.is_full() {
+                more = true;
+                return ControlFlow::Break(());
+            }
+            if let Some((_, key)) = token_and_key(storage_key) {
+                packer.push(key, object);
+            }
+            ControlFlow::Continue(())
+        });
+        visited.map(|()| (packer.finish(), more))
+    };
+    let ((packed, checksum), more) = replica.reader().run(Work::Scan, read).await.map_err(unreadable)?;
     Ok(PageReply { packed, checksum, more, epoch: ring.epoch() })
 }

@@ -13,7 +13,7 @@ use crate::fault_injection;
 use crate::peers::{CallError, Peers, call};
 use crate::replica::{Replica, ReplicaError, token_and_key};
 use crate::ring_state::RingState;
-use crate::storage::{EngineError, Purpose, ScanRange, Space, StorageError};
+use crate::storage::{Engine, EngineError, Purpose, ScanRange, Space, StorageError, Work};
 use annulus_proto::uuid_bytes;
 use annulus_proto::v1::peer_client::PeerClient;
 use annulus_proto::v1::{CompareRequest, ItemRange, PullRequest};
@@ -194,7 +194,9 @@ impl Puller {
                 from = None;
             }
             while let Some(first) = from {
-                let (range, next) = self.known(first, last, leaf.placement_epoch)?;
+                let placement_epoch = leaf.placement_epoch;
+                let known = move |engine: &dyn Engine| Self::known(engine, first, last, placement_epoch);
+                let (range, next) = self.replica.reader().run(Work::Scan, known).await?;
                 tokio::task::yield_now().await;
                 session.ask_about(range, &arrived).await?;
                 from = next;
@@ -217,7 +219,7 @@ impl Puller {
 
     /// What is here of a token range, as far as it is read in one go, and where the rest begins.
     fn known(
-        &self,
+        engine: &dyn Engine,
         first_token: u64,
         last_token: u64,
         placement_epoch: u64,
@@ -225,7 +227,7 @@ impl Puller {
         let mut hashes = BytesMut::new();
         let (mut read_bytes, mut before, mut next) = (0, first_token, None);
         let range = ScanRange::tokens(first_token, last_token);
-        self.replica.engine().visit(Space::Data, &range, &mut |storage_key, object| {
+        engine.visit(Space::Data, &range, &mut |storage_key, object| {
             let token = token_and_key(storage_key).map_or(before, |(token, _)| token.0);
             if read_bytes >= READ_BYTES_MAX && token > before {
                 next = Some(token);
@@ -383,6 +385,7 @@ impl<'a> Session<'a> {
         let bytes = items.iter().map(|(key, object)| (key.len() + object.len()) as u64).sum();
         let mut pulled = Pulled { bytes, items: items.len() as u64, new_items: 0 };
         let (replica, mut durable) = (&self.puller.replica, Vec::new());
+        replica.prefetch(items.iter().map(|(key, _)| key)).await;
         for (at, (key, object)) in items.into_iter().enumerate() {
             if at % ITEMS_AT_ONCE == ITEMS_AT_ONCE - 1 {
                 tokio::task::yield_now().await;

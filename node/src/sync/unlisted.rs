@@ -154,8 +154,9 @@ impl Unlisted {
         let (first, last) = (leaf_tokens(span.leaves.start).0, leaf_tokens(span.leaves.end - 1).1);
         let mut range = ScanRange::tokens(first, last);
         loop {
-            let page = replica.engine().scan(Space::Data, &range, PAGE_ITEMS_MAX, PAGE_BYTES_MAX);
+            let page = replica.reader().scan(Space::Data, range.clone(), PAGE_ITEMS_MAX, PAGE_BYTES_MAX).await;
             let (page, mut removals) = (page.map_err(ReplicaError::from)?, Vec::new());
+            replica.prefetch_stored(page.items.iter().map(|(key, _)| key.clone())).await;
             for (storage_key, _) in &page.items {
                 removals.extend(replica.forget_unlisted(storage_key, span.leaves.start, &mut sums).await?);
             }

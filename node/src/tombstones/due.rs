@@ -112,6 +112,7 @@ impl<'a> DueScanner<'a> {
         for (at_ms, key) in keys {
             self.budget.after_lookup().await;
             let storage_key = storage_key(round.installed.view.token(&key), &key);
+            replica.prefetch([&key]).await;
             let stored = replica.stored(&storage_key)?.and_then(|encoded| Scanned::decode(storage_key, encoded));
             let Some(item) = stored.filter(|item| item.object.dead_from_ms() == Some(at_ms)) else { continue };
             self.budget.reward(units(item.bytes()));

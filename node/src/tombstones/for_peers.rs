@@ -37,6 +37,10 @@ pub(super) async fn collect(leader: &Leader, request: &CollectRequest) -> Result
     if request.objects.len() > OBJECTS_MAX {
         return Err(Status::invalid_argument("too many objects"));
     }
+    if matches!(request.stage(), Stage::Confirm | Stage::Check | Stage::Remove) {
+        let stored = |object: &DeadObject| storage_key(installed.view.token(&object.key), &object.key);
+        replica.prefetch_stored(request.objects.iter().map(stored)).await;
+    }
     let refused = match request.stage() {
         Stage::Confirm | Stage::Check => refused(&installed, replica, request).await?,
         Stage::Settle => {

@@ -3,6 +3,7 @@
 use crate::replica::{Replica, split_storage_key};
 use crate::storage::{EngineError, ScanRange, Space};
 use annulus_proto::v1::DeadObject;
+use annulus_redis::collections::PageKey;
 use bytes::Bytes;
 use dynamo::object::Object;
 use dynamo::reconcile::item_hash;
@@ -118,13 +119,31 @@ impl<'a> SlotReader<'a> {
     pub async fn next_page(&mut self, budget: &mut Budget) -> Result<Option<Vec<Scanned>>, EngineError> {
         let Some(range) = self.range.take() else { return Ok(None) };
         budget.after_lookup().await;
-        let page = self.replica.engine().scan(Space::Data, &range, PAGE_ITEMS, PAGE_BYTES)?;
+        let page = self.replica.reader().scan(Space::Data, range.clone(), PAGE_ITEMS, PAGE_BYTES).await?;
         let last = page.items.last().filter(|_| page.more);
         self.range = last.map(|(key, _)| ScanRange { after: Some(key.clone()), ..range });
         let cost: i64 = page.items.iter().map(|(_, encoded)| units(encoded.len())).sum();
         budget.units -= cost;
         budget.units_since_yield += cost;
-        Ok(Some(page.items.into_iter().filter_map(|(key, encoded)| Scanned::decode(key, encoded)).collect()))
+        let items: Vec<_> =
+            page.items.into_iter().filter_map(|(key, encoded)| Scanned::decode(key, encoded)).collect();
+        if self.replica.reader().is_slow() {
+            self.prefetch_owners(&items).await;
+        }
+        Ok(Some(items))
+    }
+
+    /// Prefetches the keys that own these pages. The first page of a collection names its key.
+    async fn prefetch_owners(&self, items: &[Scanned]) {
+        let pages = items.iter().filter_map(|item| PageKey::of_stored(&item.key));
+        let first_pages: BTreeSet<Bytes> = pages.map(|page| PageKey { number: 0, ..page }.stored()).collect();
+        self.replica.prefetch(&first_pages).await;
+        let owner = |page: &Bytes| {
+            let page = Object::decode(self.replica.own_copy(page).ok()?.item.object).ok()?;
+            Some(page.visible(0)?.string())
+        };
+        let owners: Vec<Bytes> = first_pages.iter().filter_map(owner).collect();
+        self.replica.prefetch(owners).await;
     }
 }
 

@@ -146,7 +146,9 @@ impl Cluster {
         assert!(self.running[node].is_none());
         let put =
             |(key, value): (Bytes, Bytes)| Change::Put { space: Space::Data, key: self.storage_key(&key), value };
-        let changes: Vec<Change> = items.into_iter().map(put).collect();
+        // Without the header of its checkpoint, the node counts its objects again.
+        let header = Change::Remove { space: Space::Meta, key: Bytes::from_static(b"sums") };
+        let changes: Vec<Change> = items.into_iter().map(put).chain([header]).collect();
         self.engines[node].commit(&changes).unwrap();
     }
 
@@ -160,12 +162,17 @@ impl Cluster {
     }
 
     pub async fn start(&mut self, node: usize, limits: Limits) {
+        self.start_on(node, self.engines[node].clone(), limits).await;
+    }
+
+    /// Starts a node on an engine that wraps its own.
+    pub async fn start_on(&mut self, node: usize, engine: Arc<dyn Engine>, limits: Limits) {
         let tls = self.keys.as_ref().map(|keys| {
             let folder = keys.folder.path();
             let clients = ForClients { folder: folder.join("clients"), names: vec!["*.example.com".to_owned()] };
             Tls::open(folder.to_owned(), Some(clients), CLUSTER).unwrap()
         });
-        let resources = Resources::open(self.engines[node].clone(), &limits, tls).unwrap();
+        let resources = Resources::open(engine, &limits, tls).unwrap();
         let ahead_ms = self.ahead_ms.clone();
         let wall = Arc::new(move || {
             UNIX_EPOCH.elapsed().unwrap() + Duration::from_millis(ahead_ms.load(Ordering::Relaxed))

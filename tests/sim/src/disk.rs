@@ -8,6 +8,8 @@ use annulus_node::storage::{Change, DiskSpace, Engine, EngineError, Page, ScanRa
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 /// Commits in one segment of the log.
 const SEGMENT_COMMITS: usize = 64;
@@ -19,6 +21,9 @@ pub type OnCommit = Arc<dyn Fn(&[Change]) + Send + Sync>;
 pub struct Disk {
     state: Mutex<State>,
     on_commit: OnCommit,
+    read_time_max: Duration,
+    /// Determines the time of the next read.
+    reads: AtomicU64,
 }
 
 struct State {
@@ -54,9 +59,9 @@ impl Default for Habits {
 }
 
 impl Disk {
-    /// An empty disk.
+    /// An empty disk, on which a read that misses the node's caches takes up to `read_time_max`.
     #[must_use]
-    pub fn new(habits: Habits, on_commit: OnCommit) -> Arc<Self> {
+    pub fn new(habits: Habits, read_time_max: Duration, on_commit: OnCommit) -> Arc<Self> {
         let space = DiskSpace { bytes_free: 1 << 40, bytes_total: 1 << 40 };
         let state = State {
             written: Spaces::default(),
@@ -69,7 +74,7 @@ impl Disk {
             failures_write: false,
             habits,
         };
-        Arc::new(Self { state: Mutex::new(state), on_commit })
+        Arc::new(Self { state: Mutex::new(state), on_commit, read_time_max, reads: AtomicU64::new(0) })
     }
 
     /// The power goes: of what was not synced the first `kept` commits stay, or all if there are fewer.
@@ -136,6 +141,12 @@ impl State {
 }
 
 impl Engine for Disk {
+    fn simulated_read_time(&self) -> Option<Duration> {
+        // A quarter take no time, so that requests which prefetch and requests which do not overtake each other.
+        let thirds = self.reads.fetch_add(1, Ordering::Relaxed).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 62;
+        Some(self.read_time_max * thirds as u32 / 3)
+    }
+
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         Ok(self.state.lock().written.of(space).get(key).cloned())
     }
@@ -178,7 +189,7 @@ mod tests {
     }
 
     fn keys_after_power_loss(habits: Habits, commits: usize, kept: usize) -> usize {
-        let disk = Disk::new(habits, Arc::new(|_: &[Change]| {}));
+        let disk = Disk::new(habits, Duration::ZERO, Arc::new(|_: &[Change]| {}));
         for key in 0..commits {
             disk.commit(&put(key)).unwrap();
         }
@@ -197,7 +208,7 @@ mod tests {
 
     #[test]
     fn a_failed_commit_may_have_been_written() {
-        let disk = Disk::new(Habits::default(), Arc::new(|_: &[Change]| {}));
+        let disk = Disk::new(Habits::default(), Duration::ZERO, Arc::new(|_: &[Change]| {}));
         disk.fail_commits(1, false);
         assert!(disk.commit(&put(1)).is_err());
         disk.fail_commits(1, true);

@@ -33,6 +33,8 @@ pub struct Scenario {
     pub latency_max: Duration,
     /// Time that a commit takes.
     pub commit_time: Duration,
+    /// The longest time that a read takes which misses the caches.
+    pub read_time_max: Duration,
     /// How long clients work and faults happen.
     pub chaos: Duration,
     /// Clients at once.
@@ -236,6 +238,7 @@ impl Scenario {
             tick: Duration::from_millis(*pick(&mut rng, &[2, 5])),
             latency_max: Duration::from_millis(*pick(&mut rng, &[3, 10, 40])),
             commit_time: Duration::from_millis(*pick(&mut rng, &[1, 3, 15, 60])),
+            read_time_max: Duration::from_millis(*pick(&mut stream(seed, 9), &[0, 0, 3, 12])),
             chaos: Duration::from_secs(rng.random_range(8..=16)),
             clients: rng.random_range(2..=5),
             keys: *pick(&mut rng, &[4, 16, 48]),

@@ -210,7 +210,7 @@ impl Shared {
             syncs: !fault_injection::is("disk-without-sync"),
             syncs_directory: !fault_injection::is("disk-without-directory-sync"),
         };
-        let volume = Volume { incarnation, disk: Disk::new(habits, Arc::new(hear)) };
+        let volume = Volume { incarnation, disk: Disk::new(habits, self.scenario.read_time_max, Arc::new(hear)) };
         self.slots.lock()[slot].volume = Some(volume.clone());
         volume
     }

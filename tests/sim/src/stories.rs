@@ -73,6 +73,7 @@ impl Story {
             tick: Duration::from_millis(5),
             latency_max: Duration::from_millis(3),
             commit_time: Duration::from_millis(if self == Self::WriteLostByCoordinator { 200 } else { 3 }),
+            read_time_max: Duration::ZERO,
             repair_pause: Duration::from_secs(3600),
             hint_pause: Duration::from_secs(30),
             collect_pause: Duration::from_millis(500),
@@ -276,11 +277,9 @@ impl Stage {
         let timestamp = Hlc::from_wall(self.shared.wall_ms(slot));
         let value = Value { timestamp, expires_at_ms: None, payload: Payload::Bytes(key.clone()) };
         let value = Object::default().overwrite(Actor { incarnation: 1, birth: 1 }, value).encode();
-        volume.disk.commit(&[Change::Put {
-            space: Space::Data,
-            key: storage_key(view.token(&key), &key),
-            value,
-        }])?;
+        let copy = Change::Put { space: Space::Data, key: storage_key(view.token(&key), &key), value };
+        // Without the header of its checkpoint, the node counts its objects again.
+        volume.disk.commit(&[copy, Change::Remove { space: Space::Meta, key: Bytes::from_static(b"sums") }])?;
         self.power_cycle(slot).await?;
         Ok(key)
     }

@@ -55,6 +55,7 @@ impl QuorumRead {
         let (parts, key_read) = (&self.coordinator.parts, &self.keys[0]);
         let incarnation = self.installed.view.member(target)?.incarnation;
         if self.installed.me == Some(fallback) {
+            parts.replica.hints.prefetch(incarnation, key_read.token, &key_read.key).await;
             let held = parts.replica.hints.read(incarnation, key_read.token, &key_read.key);
             return Some(held.ok()?.unwrap_or_default());
         }

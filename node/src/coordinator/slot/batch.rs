@@ -11,6 +11,8 @@ use crate::coordinator::Coordinator;
 use crate::coordinator::attempt::{AttemptError, BallotError};
 use crate::fault_injection;
 use crate::replica::{Replica, ReplicaError};
+use crate::storage::Work;
+use annulus_redis::collections::{is_page, named_by};
 use annulus_redis::store::{Objects, Ran, RequestError, Snapshot, WRITTEN_BYTES_MAX, held_too_much};
 use bytes::Bytes;
 use dynamo::dating::Dating;
@@ -193,7 +195,7 @@ impl Coordinator {
                     run.copies.forget_page_bytes();
                     let by = self.parts.replica.by_transaction(leader.actor(), &mut run.clock, run.newest);
                     let (objects, slot) = (run.copies.clone(), Some(slot(&keys[0])));
-                    self.parts.programs.run(program, &Snapshot { objects, slot, by })
+                    self.run_program(program, &keys, Snapshot { objects, slot, by }).await
                 }
             };
             let mut more = match ran {
@@ -213,6 +215,7 @@ impl Coordinator {
                 let why = String::from("parts of a collection are missing at too many nodes");
                 return Ok(Err(RequestError::Storage(why).into()));
             }
+            self.parts.replica.prefetch(&more).await;
             // That others than the first are needed is a guess.
             if self.check_held(&[&keys[..], &more[..]].concat()).is_err() {
                 more.truncate(1);
@@ -223,6 +226,19 @@ impl Coordinator {
             }
             run.read(leader, more.into_iter().collect()).await?;
         }
+    }
+
+    /// Runs a program over some keys. It cannot prefetch the pages of their collections, so on a slow disk it runs on another thread.
+    async fn run_program(&self, program: &Bytes, keys: &[Bytes], snapshot: Snapshot) -> Ran {
+        let reader = self.parts.replica.reader();
+        let has_pages = |key: &Bytes| {
+            is_page(key) || snapshot.objects.get(key).is_some_and(|object| named_by(&object).next().is_some())
+        };
+        if !reader.is_slow() || !keys.iter().any(has_pages) {
+            return self.parts.programs.run(program, &snapshot);
+        }
+        let (programs, program) = (self.parts.programs.clone(), program.clone());
+        reader.run(Work::Transaction, move |_| programs.run(&program, &snapshot)).await
     }
 
     /// What each kind of change does to an object is in `dynamo::object::change`.

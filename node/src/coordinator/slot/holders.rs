@@ -229,6 +229,7 @@ impl Coordinator {
         Box::pin(async move {
             let placement =
                 SlotPlacement { installed: self.installed().ok()?, slot, placement_epoch, serves: true };
+            self.parts.replica.prefetch(&keys).await;
             let known =
                 keys.iter().map(|key| self.parts.replica.own_copy(key)).collect::<Result<Vec<_>, _>>().ok()?;
             let mut reader = Box::new(Proposer::of_holder(placement.lists(), ballot, known));

@@ -56,6 +56,7 @@ impl<'a> Leader<'a> {
         resolves_proposal: bool,
     ) -> Result<Self, BallotError> {
         let replica = &coordinator.parts.replica;
+        replica.prefetch_record(placement.slot).await;
         let failed_commits = replica.after_failures().await;
         let promised = replica.promised(placement.slot)?;
         if let Some(proposer) = leadership.proposer.take()
@@ -72,7 +73,10 @@ impl<'a> Leader<'a> {
         let mut leader = Self { coordinator, placement, leadership, proposer };
         match leader.ask().await? {
             Step::TookOver => {}
-            Step::Decided(batch, items) => leader.apply(batch, items).await?,
+            Step::Decided(batch, items) => {
+                replica.prefetch(items.iter().map(|item| &item.key)).await;
+                leader.apply(batch, items).await?;
+            }
             _ => return Err(unexpected_step()),
         }
         leader.leadership.answered_at = Some(Instant::now());
@@ -133,6 +137,7 @@ impl<'a> Leader<'a> {
         replicas: usize,
     ) -> Result<(), BallotError> {
         let replica = &self.coordinator.parts.replica;
+        replica.prefetch(items.iter().map(|item| &item.key).chain(self.proposer.keys_before())).await;
         // For holders that have not accepted the batch before this one.
         let previous_writes = self.proposer.keys_before().iter().map(|key| Ok(replica.own_copy(key)?.item));
         let previous_writes = previous_writes.collect::<Result<Vec<_>, ReplicaError>>()?;

@@ -44,9 +44,9 @@ impl Objects {
     ) -> Result<(R, Option<Submitted>), E> {
         let mut shard = self.overlay.shard(&key).lock();
         let pending = shard.pending.get(&key).cloned().flatten();
-        let current = self.current(&shard, &key)?;
-        let before = current.as_ref().map(|known| known.hash);
-        let RecordChange { record, objects: incoming, result } = decide(current.map(|known| known.value))?;
+        let before = self.current(&shard, &key)?;
+        let RecordChange { record, objects: incoming, result } =
+            decide(before.as_ref().map(|known| known.value.clone()))?;
         let mut places: Vec<usize> = incoming.iter().map(|(key, _)| objects.overlay.shard_index(key)).collect();
         places.sort_unstable();
         places.dedup();
@@ -55,16 +55,15 @@ impl Objects {
         let at = |key: &Bytes| places.partition_point(|&place| place < objects.overlay.shard_index(key));
         let mut merged = Vec::with_capacity(incoming.len());
         for (key, object) in incoming {
-            let current = objects.current(&shards[at(&key)], &key)?;
-            let before = current.as_ref().map(|known| known.hash);
-            if let Some(value) = merge(&key, current.map(|known| known.value), object)? {
+            let before = objects.current(&shards[at(&key)], &key)?;
+            if let Some(value) = merge(&key, before.as_ref().map(|known| known.value.clone()), object)? {
                 let (key, value) = in_one_allocation(&key, &value);
                 merged.push((before, Hashed::new(&key, value), key));
             }
         }
-        let mut changes = Vec::with_capacity(merged.len() + 1);
+        let (mut changes, mut log) = (Vec::with_capacity(merged.len() + 1), Vec::new());
         for (before, known, key) in merged {
-            objects.update_leaves(&key, before, Some(known.hash));
+            objects.account(&key, before.as_ref(), Some(&known), &mut log);
             changes.push(Change::Put {
                 space: objects.overlay.space,
                 key: key.clone(),
@@ -75,7 +74,7 @@ impl Objects {
         let record = record.map(|record| {
             let (key, value) = in_one_allocation(&key, &record);
             let known = Hashed::new(&key, value);
-            self.update_leaves(&key, before, Some(known.hash));
+            self.account(&key, before.as_ref(), Some(&known), &mut log);
             (known, key)
         });
         // What is only pending is queued once more, so that a caller that is told "unchanged" is not told so of something that a
@@ -88,6 +87,6 @@ impl Objects {
         if changes.is_empty() {
             return Ok((result, None));
         }
-        Ok((result, Some(self.committer.submit(changes, reservation))))
+        Ok((result, Some(self.committer.submit_logged(changes, &log, reservation))))
     }
 }

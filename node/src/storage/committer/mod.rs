@@ -10,6 +10,7 @@ mod worker;
 
 pub use completion::{OnDurable, Submitted};
 
+use super::change_log::ChangeLog;
 use super::disk_guard::{DiskGuard, Purpose};
 use super::error::StorageError;
 use super::stats::StorageStats;
@@ -56,6 +57,7 @@ struct Shared {
     failed: AtomicU64,
     /// The same, as of when the callback had last heard of all that fails together.
     taken_back: AtomicU64,
+    change_log: ChangeLog,
     stats: Arc<StorageStats>,
     ended: Arc<Completion>,
 }
@@ -137,7 +139,18 @@ impl Committer {
     /// Queues changes that become durable together, all or none. They have their place in the order of the queue
     /// when this returns, before the future is first polled; it never blocks.
     pub fn submit(&self, changes: impl IntoIterator<Item = Change>, reservation: Reservation) -> Submitted {
-        self.push(changes.into_iter().collect(), reservation.0)
+        self.submit_logged(changes.into_iter().collect(), &[], reservation)
+    }
+
+    /// The same, with entries for the [`ChangeLog`] that become durable with the changes.
+    pub fn submit_logged(&self, changes: Vec<Change>, log: &[u8], reservation: Reservation) -> Submitted {
+        self.push(changes, log, reservation.0)
+    }
+
+    /// The log of how commits change counts.
+    #[must_use]
+    pub fn change_log(&self) -> &ChangeLog {
+        &self.0.shared.change_log
     }
 
     /// Resolves when everything submitted before is durable, or has failed.
@@ -146,7 +159,7 @@ impl Committer {
     /// When a batch that the barrier shares has failed, or the committer has ended.
     #[must_use]
     pub fn barrier(&self) -> Submitted {
-        self.push(Vec::new(), Held::default())
+        self.push(Vec::new(), &[], Held::default())
     }
 
     /// Whether the engine takes no more writes, so that only a new start of the process helps. Reads may go on.
@@ -216,13 +229,13 @@ impl Committer {
         }
     }
 
-    fn push(&self, changes: Vec<Change>, held: Held) -> Submitted {
+    fn push(&self, changes: Vec<Change>, log: &[u8], held: Held) -> Submitted {
         let shared = &self.0.shared;
         let mut queue = shared.queue.lock();
         if queue.ending {
             return Submitted::completed(Err(shared.why_closed()));
         }
-        let submitted = queue.push(changes, held);
+        let submitted = queue.push(changes, log, held);
         let idle = std::mem::replace(&mut queue.idle, false);
         drop(queue);
         if idle {
@@ -251,6 +264,7 @@ impl Shared {
             broken: OnceLock::new(),
             failed: AtomicU64::new(0),
             taken_back: AtomicU64::new(0),
+            change_log: ChangeLog::default(),
             stats: Arc::default(),
             ended: Arc::default(),
         }

@@ -17,6 +17,8 @@ pub(super) const BATCH_BYTES_MAX: usize = 8 << 20;
 #[derive(Default)]
 pub(super) struct Batch {
     pub(super) changes: Vec<Change>,
+    /// Entries for the change log.
+    pub(super) log: Vec<u8>,
     pub(super) bytes: usize,
     pub(super) held: Held,
     /// Decided without asking the engine.
@@ -45,7 +47,7 @@ pub(super) struct Queue {
 }
 
 impl Queue {
-    pub(super) fn push(&mut self, changes: Vec<Change>, held: Held) -> Submitted {
+    pub(super) fn push(&mut self, changes: Vec<Change>, log: &[u8], held: Held) -> Submitted {
         if let Err(error) = check_keys(&changes) {
             return self.push_refused(changes, held, error.into());
         }
@@ -56,6 +58,7 @@ impl Queue {
         let batch = &mut self.batches[last];
         batch.bytes += changes.iter().map(Change::len_bytes).sum::<usize>();
         batch.changes.extend(changes);
+        batch.log.extend_from_slice(log);
         batch.held.add(held);
         if fault_injection::is("ack-before-sync") {
             return Submitted::completed(Ok(()));

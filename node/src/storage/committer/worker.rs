@@ -31,17 +31,19 @@ impl<F: Fn(&[Change], &Result<(), StorageError>)> Worker<F> {
         }
     }
 
-    fn commit(&self, batch: Batch) {
+    fn commit(&self, mut batch: Batch) {
         if let Some(error) = batch.refused.clone() {
             return self.finish(self.report(batch, Err(error)));
         }
-        match self.try_commit(&batch) {
+        let submitted = batch.changes.len();
+        batch.changes.extend(self.shared.change_log.record(std::mem::take(&mut batch.log)));
+        match self.try_commit(&batch, submitted) {
             Ok(()) => self.finish(self.report(batch, Ok(()))),
             Err(error) => self.fail(batch, error),
         }
     }
 
-    fn try_commit(&self, batch: &Batch) -> Result<(), StorageError> {
+    fn try_commit(&self, batch: &Batch, submitted: usize) -> Result<(), StorageError> {
         let shared = &self.shared;
         if let Some(error) = shared.broken.get() {
             return Err(error.clone());
@@ -60,7 +62,7 @@ impl<F: Fn(&[Change], &Result<(), StorageError>)> Worker<F> {
             Err(_) => Err(StorageError::Broken("the storage engine panicked".to_owned())),
         };
         match &outcome {
-            Ok(()) => shared.stats.committed(batch.changes.len(), batch.bytes, started.elapsed()),
+            Ok(()) => shared.stats.committed(submitted, batch.bytes, started.elapsed()),
             Err(error) => {
                 shared.stats.failed.inc();
                 tracing::error!(%error, "commit failed");

@@ -1,0 +1,86 @@
+//! Fetching objects and transaction records into the caches, before they are read under locks on a runtime thread.
+//!
+//! Only speed depends on it: an object that is evicted again is read in place. `storage/reader.rs` decides when it is needed.
+
+use super::objects::Prefetch;
+use super::storage_key::with_storage_key;
+use super::transaction::slot_key;
+use super::{Replica, storage_key};
+use crate::storage::Reader;
+use bytes::Bytes;
+use dynamo::token::Token;
+use dynamo::transaction::Message;
+use tokio::sync::{Mutex, MutexGuard};
+
+/// Hash slots share so many queues.
+const QUEUES: usize = 1024;
+
+/// Keeps the messages about a hash slot in order while some wait for the disk. A decision that overtook its proposal would leave the
+/// batch undecided.
+pub(super) struct MessageQueues(Vec<Mutex<()>>);
+
+impl Default for MessageQueues {
+    fn default() -> Self {
+        Self((0..QUEUES).map(|_| Mutex::new(())).collect())
+    }
+}
+
+impl Replica {
+    /// Runs reads on other threads.
+    #[must_use]
+    pub fn reader(&self) -> &Reader {
+        &self.objects.reader
+    }
+
+    /// Whether a read of the key might wait for the disk, unless it is prefetched.
+    #[must_use]
+    pub fn needs_prefetch(&self, token: Token, key: &[u8]) -> bool {
+        self.reader().is_slow() && with_storage_key(token, key, |key| !self.objects.is_cached(key))
+    }
+
+    /// Prefetches those of some keys of which this node is a replica.
+    pub fn prefetch<K: AsRef<[u8]>>(&self, keys: impl IntoIterator<Item = K>) -> Prefetch {
+        let installed = self.reader().is_slow().then(|| self.ring.load()).flatten();
+        let Some(installed) = installed else { return None.into() };
+        let own = keys.into_iter().filter_map(|key| {
+            let token = installed.view.token(key.as_ref());
+            installed.placement(token).names(installed.me?).then(|| storage_key(token, key.as_ref()))
+        });
+        self.objects.prefetch(own)
+    }
+
+    /// Prefetches objects by their storage keys.
+    pub fn prefetch_stored(&self, storage_keys: impl IntoIterator<Item = Bytes>) -> Prefetch {
+        self.objects.prefetch(storage_keys)
+    }
+
+    /// Prefetches the transaction record of a hash slot.
+    pub fn prefetch_record(&self, slot: u16) -> Prefetch {
+        self.records.objects.prefetch(std::iter::once(slot).map(slot_key))
+    }
+
+    /// Prefetches what the answer to a leader's message reads. Later messages about the slot wait until the guard is dropped.
+    pub(super) async fn prefetch_for(&self, slot: u16, message: &Message) -> Option<MutexGuard<'_, ()>> {
+        let queue = &self.message_queues.0[usize::from(slot) % QUEUES];
+        if !self.reader().is_slow() && queue.try_lock().is_ok() {
+            return None;
+        }
+        let turn = queue.lock().await;
+        self.prefetch_record(slot).await;
+        let mut keys = Vec::new();
+        if let Message::Read { keys: read, .. } | Message::AcceptIf(_, read) = message {
+            keys.extend(read.iter().map(|(key, _)| key.clone()));
+        }
+        if let Message::Accept(proposal) | Message::AcceptIf(proposal, _) = message {
+            keys.extend(proposal.items.iter().chain(&proposal.before).map(|item| item.key.clone()));
+        }
+        // A promise reports the last batch, and any message may decide it.
+        if matches!(message, Message::Prepare(_)) || self.records.may_be_undecided(slot) {
+            keys.extend(self.keys_of_last_batch(slot));
+        }
+        keys.sort_unstable();
+        keys.dedup();
+        self.prefetch(keys).await;
+        Some(turn)
+    }
+}

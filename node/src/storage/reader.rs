@@ -1,0 +1,134 @@
+//! Keeps runtime threads from waiting for the disk.
+//!
+//! Scans always run on other threads. For a single key, the thread hop costs more than a read from the page cache, and the engine cannot
+//! tell in advance whether it needs the disk. So reads are timed: while nearly all are fast, they run in place. Otherwise requests
+//! *prefetch* their keys on other threads, which fills the caches for the read in place that follows.
+
+use annulus_engine::{Engine, EngineError, Page, ScanRange, Space};
+use bytes::Bytes;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+use std::time::{Duration, Instant};
+use tokio::runtime::{Builder, Runtime};
+use tokio_util::task::AbortOnDropHandle;
+
+/// A read that takes longer has waited for the disk.
+const SLOW_READ: Duration = Duration::from_micros(200);
+/// A slow read adds this to the score, and a fast one subtracts 1. So the score rises if more than about 3 % are slow.
+const SLOW_READ_SCORE: u32 = 32;
+/// From this score on, keys are prefetched. One slow read is not enough: its thread may have been preempted.
+const PREFETCH_SCORE: u32 = 48;
+const SCORE_MAX: u32 = 512;
+
+/// The kinds of work that read the disk. Each has its own threads, so that none waits for another.
+#[derive(Clone, Copy, Debug)]
+pub enum Work {
+    /// Reads of single keys.
+    Lookup,
+    /// Transactions that read pages of collections while they run. Each of their threads keeps a Lua interpreter.
+    Transaction,
+    /// Reads of key ranges.
+    Scan,
+}
+
+/// The most threads for each kind of [`Work`].
+const THREADS_MAX: [usize; 3] = [64, 4, 4];
+
+/// Reads an engine. Clones share their threads.
+#[derive(Clone)]
+pub struct Reader(Arc<Shared>);
+
+struct Shared {
+    engine: Arc<dyn Engine>,
+    score: AtomicU32,
+    /// For each kind of work, a runtime of which only the blocking pool is used. `None`: the engine is simulated.
+    pools: Option<Vec<Runtime>>,
+}
+
+impl Drop for Shared {
+    fn drop(&mut self) {
+        // A runtime that is simply dropped waits for its threads, which an asynchronous task must not do.
+        self.pools.take().into_iter().flatten().for_each(Runtime::shutdown_background);
+    }
+}
+
+impl Reader {
+    /// A reader that expects cold caches. Its threads start on demand, and end when they are idle.
+    ///
+    /// # Errors
+    /// When a thread pool cannot be created.
+    pub fn new(engine: Arc<dyn Engine>) -> Result<Self, EngineError> {
+        let pool =
+            |threads| Builder::new_current_thread().max_blocking_threads(threads).thread_name("reader").build();
+        let pools = engine.simulated_read_time().is_none().then(|| THREADS_MAX.into_iter().map(pool).collect());
+        let pools = pools.transpose().map_err(|error: std::io::Error| EngineError::Read(error.to_string()))?;
+        Ok(Self(Arc::new(Shared { engine, score: AtomicU32::new(SCORE_MAX), pools })))
+    }
+
+    /// The engine, whose reads block.
+    #[must_use]
+    pub fn engine(&self) -> &Arc<dyn Engine> {
+        &self.0.engine
+    }
+
+    /// Whether keys that are not cached should be prefetched.
+    #[must_use]
+    pub fn is_slow(&self) -> bool {
+        match self.0.pools.is_none() {
+            true => self.0.engine.simulated_read_time().is_some_and(|time| !time.is_zero()),
+            false => self.0.score.load(Relaxed) >= PREFETCH_SCORE,
+        }
+    }
+
+    /// Reads a key on this thread, and records how long that took.
+    ///
+    /// # Errors
+    /// When the engine cannot be read.
+    pub fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        let began = Instant::now();
+        let value = self.0.engine.get(space, key);
+        let (is_slow, score) = (began.elapsed() > SLOW_READ, self.0.score.load(Relaxed));
+        let next = if is_slow { (score + SLOW_READ_SCORE).min(SCORE_MAX) } else { score.saturating_sub(1) };
+        // Concurrent updates may be lost, which does not matter for an estimate.
+        if next != score {
+            self.0.score.store(next, Relaxed);
+        }
+        value
+    }
+
+    /// Runs blocking work on another thread. Dropping the future cancels the work, unless it has begun.
+    pub async fn run<T: Send + 'static>(
+        &self,
+        kind: Work,
+        work: impl FnOnce(&dyn Engine) -> T + Send + 'static,
+    ) -> T {
+        let engine = self.0.engine.clone();
+        let Some(pools) = &self.0.pools else {
+            if let Some(time) = engine.simulated_read_time().filter(|time| !time.is_zero()) {
+                tokio::time::sleep(time).await;
+            }
+            return work(engine.as_ref());
+        };
+        let ran = AbortOnDropHandle::new(pools[kind as usize].spawn_blocking(move || work(engine.as_ref())));
+        match ran.await.map_err(tokio::task::JoinError::try_into_panic) {
+            Ok(result) => result,
+            Err(Ok(panic)) => std::panic::resume_unwind(panic),
+            // A pool cancels work only when it shuts down, which it does not while this reader exists.
+            Err(Err(_)) => std::future::pending().await,
+        }
+    }
+
+    /// [`Engine::scan`] on another thread.
+    ///
+    /// # Errors
+    /// When the engine cannot be read.
+    pub async fn scan(
+        &self,
+        space: Space,
+        range: ScanRange,
+        items_max: usize,
+        bytes_max: usize,
+    ) -> Result<Page, EngineError> {
+        self.run(Work::Scan, move |engine| engine.scan(space, &range, items_max, bytes_max)).await
+    }
+}

@@ -1,0 +1,114 @@
+//! After a crash, a node restores its counts from the checkpoint and the change log, and they equal a recount.
+
+use super::virtual_time::{VirtualRing, command};
+use crate::counting::replica;
+use annulus_node::replica::Replica;
+use annulus_node::storage::{Change, ChangeLog, Engine, MemoryEngine, ScanRange, Space};
+use bytes::Bytes;
+use dynamo::reconcile::LEAVES;
+use dynamo::token::SLOTS;
+use rand::{Rng, SeedableRng, rngs::StdRng};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::sleep;
+
+/// What a power cut would leave of a running node's disk.
+fn crash_image(engine: &MemoryEngine) -> Arc<MemoryEngine> {
+    let image = Arc::new(MemoryEngine::new());
+    for space in [Space::Data, Space::Meta] {
+        let items = engine.scan(space, &ScanRange::everything(), usize::MAX, usize::MAX).unwrap().items;
+        let is_ring = |key: &Bytes| space == Space::Meta && key.starts_with(b"ring");
+        let puts = items.into_iter().filter(|(key, _)| !is_ring(key)).map(|(key, value)| Change::Put {
+            space,
+            key,
+            value,
+        });
+        image.commit(&puts.collect::<Vec<_>>()).unwrap();
+    }
+    image
+}
+
+fn log_records(engine: &MemoryEngine) -> usize {
+    engine.scan(Space::Meta, &ChangeLog::range(0), usize::MAX, usize::MAX).unwrap().items.len()
+}
+
+async fn assert_restored_exactly(engine: &MemoryEngine, now_ms: u64) {
+    let [logged, rolled_back] = [crash_image(engine), crash_image(engine)];
+    // As an earlier release does at its start.
+    rolled_back.commit(&[Change::Remove { space: Space::Meta, key: Bytes::from_static(b"sums") }]).unwrap();
+    let [restored, recounted]: [Replica; 2] = [&logged, &rolled_back].map(|image| replica(image).0);
+    assert_eq!(logged.scanned(Space::Data).scans, 0, "objects were read");
+    assert!(rolled_back.scanned(Space::Data).scans > 0 && log_records(&rolled_back) == 0);
+    assert!(restored.leaves().sums(0..LEAVES).eq(recounted.leaves().sums(0..LEAVES)));
+    let (ours, exact) = (restored.counters(), recounted.counters());
+    assert_eq!(ours.by_database(&ours.total()), exact.by_database(&exact.total()));
+    for slot in 0..usize::from(SLOTS) {
+        let slots = || slot..slot + 1;
+        assert_eq!((ours.of_slots(slots()), ours.dead(slots())), (exact.of_slots(slots()), exact.dead(slots())));
+    }
+    let shown = async |replica: &Replica| replica.count_shown(0..usize::from(SLOTS)).await.unwrap();
+    assert_eq!(shown(&restored).await, shown(&recounted).await);
+    let hour_later = now_ms + 3_600_000;
+    let is_missed = |slot: &usize| exact.is_due(*slot, hour_later) && !ours.is_due(*slot, hour_later);
+    // A recount also has all slots scanned once a database was flushed.
+    if recounted.flushes() == 0 {
+        assert_eq!((0..usize::from(SLOTS)).find(is_missed), None, "the collector would miss a slot");
+    }
+}
+
+fn random_command(random: &mut StdRng) -> String {
+    let key = random.random_range(0..200);
+    match random.random_range(0..8) {
+        0 => format!("DEL string:{key} hash:{key}"),
+        1 => format!("SET string:{key} value EX {}", random.random_range(1..100)),
+        2 => format!("HSET hash:{} {key} {}", key % 4, "x".repeat(900)),
+        3 => format!("INCR counter:{key}"),
+        4 => format!("SELECT {}", key % 3),
+        _ => format!("SET string:{key} {}", "x".repeat(key)),
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn restored_counts_equal_a_recount() {
+    let mut ring = VirtualRing::with(3, 16);
+    ring.start().await;
+    let mut random = StdRng::seed_from_u64(1);
+    for round in 0..8 {
+        let mut client = ring.client(0).await;
+        for _ in 0..200 {
+            if random.random_ratio(1, 50) {
+                ring.engines[1].fail_commits(1);
+            }
+            command(&random_command(&mut random)).exec_async(&mut client).await.unwrap();
+        }
+        if round >= 5 {
+            command("FLUSHDB").exec_async(&mut client).await.unwrap();
+        }
+        // With writes in flight, and once the collector has been at work.
+        for pause_ms in [0, 8000] {
+            sleep(Duration::from_millis(pause_ms)).await;
+            assert_restored_exactly(&ring.engines[1], ring.now_ms()).await;
+        }
+        if round % 3 == 2 {
+            drop(client);
+            ring.engines[1].fail_commits(0);
+            ring.stop().await;
+            ring.start().await;
+        }
+    }
+    ring.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_log_is_folded_into_the_checkpoint() {
+    let mut ring = VirtualRing::with(3, 16);
+    ring.start().await;
+    let mut client = ring.client(0).await;
+    for number in 0..10_000 {
+        command(&format!("SET {} value", number % 3000)).exec_async(&mut client).await.unwrap();
+    }
+    assert!((1..2000).contains(&log_records(&ring.engines[0])), "{}", log_records(&ring.engines[0]));
+    assert_restored_exactly(&ring.engines[0], ring.now_ms()).await;
+    ring.stop().await;
+    assert_eq!(log_records(&ring.engines[0]), 0);
+}
