@@ -53,17 +53,17 @@ test: ## What everyone can run: format, clippy, unit, property and process tests
 	@echo 'Not run: what takes long or needs root, and the comparison with Redis. That is make test-system.'
 
 .PHONY: test-system
-test-system: ## What needs root, and Go for a Kubernetes: scripts, large tests, real faults, the life of a cluster
-	tests/run.sh scripts rustdoc unit-system faults-short life
+test-system: ## What needs root, and Go for a Kubernetes: scripts, large tests, real faults, linearizability, the life of a cluster
+	tests/run.sh scripts rustdoc unit-system faults-short linearizability-short life
 
 # One run, so that Kubernetes is built beside Rust.
 .PHONY: ci
 ci: ## What CI runs: the parts of both, and 50 simulations
-	FUZZ_SECONDS=2 tests/run.sh format lint scripts rustdoc sim-short unit unit-system faults-short life
+	FUZZ_SECONDS=2 tests/run.sh format lint scripts rustdoc sim-short unit unit-system faults-short linearizability-short life
 
 .PHONY: test-all
 test-all: ## Everything there is but `make soak`: takes hours
-	tests/run.sh format lint scripts rustdoc docs charts-check sim unit unit-system planted faults faults-planted upgrade cluster-check e2e release-check compat documentation page bench-short
+	tests/run.sh format lint scripts rustdoc docs charts-check sim unit unit-system planted faults faults-planted linearizability upgrade cluster-check e2e release-check compat documentation page bench-short
 
 .PHONY: check
 check: format lint unit ## What to run between two edits
@@ -250,6 +250,8 @@ bench: ## Figures beside Redis Cluster and etcd, and of moves beside their limit
 	'$(CARGO_TARGET_DIR)/fast/annulus-bench' isolation
 	'$(CARGO_TARGET_DIR)/fast/annulus-bench' moves
 	'$(CARGO_TARGET_DIR)/fast/annulus-bench' sessions --svg docs/sessions.svg
+	'$(CARGO_TARGET_DIR)/fast/annulus-bench' large
+	'$(CARGO_TARGET_DIR)/fast/annulus-bench' large --scale
 
 # The load that is profiled, by its name in `make bench`: make profile LOAD="get ×16"
 LOAD ?= put
@@ -269,6 +271,8 @@ bench-short: ## The same for a moment each, with the programs that the tests use
 	'$(CARGO_TARGET_DIR)/debug/annulus-bench' isolation --seconds 1 --rounds 1 --timeouts 2000 --strict
 	'$(CARGO_TARGET_DIR)/debug/annulus-bench' moves --keys 2000 --seconds 1
 	'$(CARGO_TARGET_DIR)/debug/annulus-bench' sessions --seconds 6 --expiry-seconds 2
+	'$(CARGO_TARGET_DIR)/debug/annulus-bench' large --keys 20000 --seconds 0.5 --rounds 1
+	'$(CARGO_TARGET_DIR)/debug/annulus-bench' large --keys 20000 --seconds 0.5 --scale
 
 .PHONY: repair-figure
 repair-figure: ## A million keys at three nodes, ten thousand of which differ: how soon and at what cost they are equal

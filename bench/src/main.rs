@@ -6,6 +6,7 @@
 mod compare;
 mod isolation;
 mod keys;
+mod large;
 mod load;
 mod moves;
 mod process;
@@ -45,6 +46,8 @@ enum Benchmark {
     Moves(moves::Arguments),
     /// Disk use beside live data while expiring keys are written at full speed.
     Sessions(sessions::Arguments),
+    /// Data larger than memory, on a local disk and on a slow one, beside Kvrocks. Needs root.
+    Large(large::Arguments),
 }
 
 fn main() -> ExitCode {
@@ -63,6 +66,7 @@ fn run(benchmark: Benchmark) -> anyhow::Result<()> {
         Benchmark::Moves(arguments) => moves::run(&arguments),
         Benchmark::Sessions(arguments) => sessions::run(&arguments),
         Benchmark::Isolation(arguments) => isolation::run(&arguments),
+        Benchmark::Large(arguments) => large::run(&arguments),
         Benchmark::Sizes(arguments) => sizes::run(&arguments),
         Benchmark::Compare(arguments) => runtime()?.block_on(compare::run(&arguments)),
         Benchmark::Queues(arguments) => runtime()?.block_on(queues::run(&arguments)),

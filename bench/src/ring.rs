@@ -8,7 +8,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 /// How long a change may take.
-const CHANGE_MAX: Duration = Duration::from_secs(600);
+const CHANGE_MAX: Duration = Duration::from_secs(3600);
 
 /// Nodes that take less than a tenth of a processor over so long are idle.
 const IDLE_WINDOW: Duration = Duration::from_secs(2);

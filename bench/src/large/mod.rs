@@ -1,0 +1,245 @@
+//! Data that is several times larger than memory: one node beside Kvrocks, and a ring that scales out on slow disks.
+
+mod clients;
+mod host;
+
+use crate::keys::KeySpace;
+use crate::process::{peak_resident_bytes, processor_time};
+use crate::ring::Ring;
+use crate::systems::{Process, node_program};
+use anyhow::{Context, ensure};
+use clients::{Load, Outcome, VALUE_BYTES};
+use host::{Disk, Host};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::{Duration, Instant};
+
+const PORT: u16 = 17601;
+const CLIENTS: usize = 64;
+/// Clients that read only keys which stay in the caches.
+const CACHED: Load = Load { clients: 4, keys: 2000, writes: false };
+
+/// Arguments of `large`.
+#[derive(clap::Args)]
+pub struct Arguments {
+    /// Number of keys, each with 500 bytes.
+    #[arg(long, default_value_t = 6_000_000)]
+    keys: u32,
+    /// Memory of each server, page cache included, in MiB.
+    #[arg(long, default_value_t = 768)]
+    memory_mib: u64,
+    /// Duration of each load in each round, in seconds.
+    #[arg(long, default_value_t = 5.0)]
+    seconds: f64,
+    /// Each figure of a load is the median of so many rounds.
+    #[arg(long, default_value_t = 3)]
+    rounds: usize,
+    /// The Kvrocks program. It is left out if it cannot be run.
+    #[arg(long, default_value = "kvrocks")]
+    kvrocks: PathBuf,
+    /// Instead of the comparison, scale a ring from three nodes to five under load.
+    #[arg(long)]
+    scale: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum System {
+    Annulus,
+    Kvrocks,
+}
+
+/// One server with its data.
+struct Server<'a> {
+    system: System,
+    arguments: &'a Arguments,
+    host: Host,
+    directory: &'a Path,
+}
+
+/// Prints the table.
+///
+/// # Errors
+/// When a server cannot be run, or a request fails.
+pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
+    ensure!(arguments.rounds > 0 && arguments.keys >= CACHED.keys, "too few rounds or keys");
+    if arguments.scale {
+        return scale(arguments);
+    }
+    let has_kvrocks = Command::new(&arguments.kvrocks).arg("--version").output().is_ok();
+    let systems = [System::Annulus].into_iter().chain(has_kvrocks.then_some(System::Kvrocks));
+    let mut columns = Vec::new();
+    for system in systems {
+        let place = tempfile::tempdir().context("creating a directory for the data")?;
+        let host = Host::new(place.path(), arguments.memory_mib << 20)?;
+        columns.push((system, Server { system, arguments, host, directory: place.path() }.measure()?));
+    }
+    let names: String = columns.iter().map(|(system, _)| format!(" {system:?} |")).collect();
+    println!("| |{names}\n|---|{}", "---:|".repeat(columns.len()));
+    for (row, (name, _)) in columns[0].1.iter().enumerate() {
+        let cell = |figure: f64| format!(" {figure:.*} |", if figure < 100.0 { 2 } else { 0 });
+        println!("| {name} |{}", columns.iter().map(|(_, figures)| cell(figures[row].1)).collect::<String>());
+    }
+    Ok(())
+}
+
+impl Server<'_> {
+    fn measure(&self) -> anyhow::Result<Vec<(&'static str, f64)>> {
+        let (keys, mut figures) = (self.arguments.keys, Vec::new());
+        let mut note = |name, figure: f64| {
+            eprintln!("{:?}: {name}: {figure:.2}", self.system);
+            figures.push((name, figure));
+        };
+        let [reads, writes] = [false, true].map(|writes| Load { clients: CLIENTS, keys, writes });
+        // Kvrocks syncs each command of a pipeline separately, so it is loaded without syncs.
+        let (mut server, began) = (self.start(Disk::Local, false)?, Instant::now());
+        clients::fill(&address(0), keys)?;
+        note("keys loaded a second", f64::from(keys) / began.elapsed().as_secs_f64());
+        let data_bytes = f64::from(keys) * (KeySpace::key(0).len() + VALUE_BYTES) as f64;
+        note("bytes written ÷ data, while loading", self.host.written_bytes()? as f64 / data_bytes);
+        note("peak resident memory while loading, MiB", self.peak_memory_mib()?);
+        if self.system == System::Kvrocks {
+            drop(server);
+            server = self.start(Disk::Local, true)?;
+        }
+        self.load(writes)?;
+        self.host.kill()?;
+        drop(server);
+        let began = Instant::now();
+        let server = self.start(Disk::Local, true)?;
+        note("serving again after `kill -9`, s", began.elapsed().as_secs_f64());
+        self.until_idle()?;
+        note("random `GET`s a second, local disk", self.median(|| Ok(self.load(reads)?.rate()))?);
+        note("server CPU for each, µs", self.median(|| self.cpu_micros(reads))?);
+        drop(server);
+        let _server = self.start(Disk::Network, true)?;
+        self.until_idle()?;
+        note("random `GET`s a second, network volume", self.median(|| Ok(self.load(reads)?.rate()))?);
+        self.load(CACHED)?;
+        note("median latency of cached `GET`s, ms", self.median(|| Ok(self.load(CACHED)?.latency_ms(0.5)))?);
+        let beside = || Ok(both(|| self.load(CACHED), || self.load(reads))?.0.latency_ms(0.5));
+        note("the same, beside the random `GET`s", self.median(beside)?);
+        note("`SET`s of existing keys a second, network volume", self.median(|| Ok(self.load(writes)?.rate()))?);
+        note("peak resident memory on the network volume, MiB", self.peak_memory_mib()?);
+        Ok(figures)
+    }
+
+    /// Returns once the server answers a read.
+    fn start(&self, disk: Disk, syncs: bool) -> anyhow::Result<Process> {
+        let (mut command, data) = (self.host.command(disk), self.directory.join("data"));
+        if self.system == System::Annulus {
+            annulus(&mut command, self.arguments, &data, 1)?;
+        } else {
+            command.arg(&self.arguments.kvrocks).args(["--bind", "127.0.0.1", "--port", &PORT.to_string()]);
+            command.args(["--workers", "8", "--rocksdb.write_options.sync", if syncs { "yes" } else { "no" }]);
+            command.args(["--rocksdb.block_cache_size", &(self.arguments.memory_mib / 3).to_string()]);
+            command.args(["--rocksdb.max_write_buffer_number", "3", "--dir"]).arg(&data);
+        }
+        let mut server = Process::start(&command, &self.directory.join("server.log"))?;
+        server.until_ready("the server", || {
+            Ok(redis::cmd("GET").arg("probe").exec(&mut clients::connect(&address(0))?)?)
+        })?;
+        Ok(server)
+    }
+
+    /// Waits for compactions to end, for two minutes at most.
+    fn until_idle(&self) -> anyhow::Result<()> {
+        let pids = self.host.pids()?;
+        for _ in 0..60 {
+            let before = processor_time(&pids)?;
+            std::thread::sleep(Duration::from_secs(2));
+            if processor_time(&pids)?.saturating_sub(before) < Duration::from_millis(100) {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    fn load(&self, load: Load) -> anyhow::Result<Outcome> {
+        let until = Instant::now() + Duration::from_secs_f64(self.arguments.seconds);
+        let outcome = load.run(&[address(0)], &|| Instant::now() >= until)?;
+        ensure!(outcome.errors.is_empty(), "{:?}: {}", self.system, outcome.errors[0]);
+        Ok(outcome)
+    }
+
+    fn cpu_micros(&self, load: Load) -> anyhow::Result<f64> {
+        let pids = self.host.pids()?;
+        let (before, requests) = (processor_time(&pids)?, self.load(load)?.requests());
+        Ok(processor_time(&pids)?.saturating_sub(before).as_secs_f64() * 1e6 / requests.max(1) as f64)
+    }
+
+    fn peak_memory_mib(&self) -> anyhow::Result<f64> {
+        let peaks: anyhow::Result<Vec<u64>> = self.host.pids()?.into_iter().map(peak_resident_bytes).collect();
+        Ok((peaks?.into_iter().max().unwrap_or(0) >> 20) as f64)
+    }
+
+    fn median(&self, measure: impl Fn() -> anyhow::Result<f64>) -> anyhow::Result<f64> {
+        let mut figures = (0..self.arguments.rounds).map(|_| measure()).collect::<anyhow::Result<Vec<_>>>()?;
+        figures.sort_by(f64::total_cmp);
+        Ok(figures[figures.len() / 2])
+    }
+}
+
+/// Three nodes that each have all keys grow to five, on network volumes, while clients read and write.
+fn scale(arguments: &Arguments) -> anyhow::Result<()> {
+    let place = tempfile::tempdir().context("creating a directory for the data")?;
+    let (host, data) = (Host::new(place.path(), 5 * (arguments.memory_mib << 20))?, place.path().join("data"));
+    let start = |disk| {
+        let mut command = host.command(disk);
+        annulus(&mut command, arguments, &data, 3)?;
+        // Or the previous run would be taken for this one.
+        let _ = std::fs::remove_file(data.join("status.json"));
+        Ring::supervise(data.clone(), &command)
+    };
+    let ring = start(Disk::Local)?;
+    clients::fill(&address(0), arguments.keys)?;
+    ring.until_idle()?;
+    drop(ring);
+    let (ring, is_scaled) = (start(Disk::Network)?, AtomicBool::new(false));
+    let addresses = [0, 1, 2].map(address);
+    let warm_until = Instant::now() + Duration::from_secs_f64(arguments.seconds);
+    CACHED.run(&addresses, &|| Instant::now() >= warm_until)?;
+    let load = |load: Load| load.run(&addresses, &|| is_scaled.load(Relaxed));
+    let random = |writes| load(Load { clients: 4, keys: arguments.keys, writes });
+    let change = || {
+        let change = ring.change((5, 3));
+        is_scaled.store(true, Relaxed);
+        change
+    };
+    let (change, (cached, (reads, writes))) =
+        both(change, || both(|| load(CACHED), || both(|| random(false), || random(true))))?;
+    println!("3 → 5 nodes in {:.0} s, {} MB moved\n", change.seconds, change.moved / 1_000_000);
+    println!("| | a second | median, ms | 99th percentile, ms | failed clients |\n|---|---:|---:|---:|---:|");
+    let outcomes = [("cached `GET`s", cached), ("random `GET`s", reads), ("random `SET`s", writes)];
+    for (name, outcome) in &outcomes {
+        let (median, tail) = (outcome.latency_ms(0.5), outcome.latency_ms(0.99));
+        println!("| {name} | {:.0} | {median:.2} | {tail:.2} | {} |", outcome.rate(), outcome.errors.len());
+    }
+    let errors: Vec<_> = outcomes.iter().flat_map(|(_, outcome)| &outcome.errors).collect();
+    ensure!(errors.is_empty(), "requests failed: {errors:?}");
+    Ok(())
+}
+
+/// Adds a ring to a command, in which each node has all keys.
+fn annulus(command: &mut Command, arguments: &Arguments, data: &Path, nodes: usize) -> anyhow::Result<()> {
+    command.arg(format!("ANNULUS_MEMORY_BYTES={}", arguments.memory_mib << 20)).arg(node_program()?);
+    command.args(["dev", "--nodes", &nodes.to_string(), "--replication-factor", &nodes.to_string()]);
+    command.args(["--resp-port", &PORT.to_string(), "--dir"]).arg(data);
+    Ok(())
+}
+
+fn address(node: u16) -> String {
+    format!("127.0.0.1:{}", PORT + node)
+}
+
+/// Runs two things at the same time.
+fn both<A, B: Send>(
+    first: impl FnOnce() -> anyhow::Result<A>,
+    second: impl FnOnce() -> anyhow::Result<B> + Send,
+) -> anyhow::Result<(A, B)> {
+    std::thread::scope(|threads| {
+        let second = threads.spawn(second);
+        let first = first();
+        Ok((first?, second.join().ok().context("a client panicked")??))
+    })
+}
