@@ -30,7 +30,7 @@ fn hints() -> (Arc<MemoryEngine>, Hints) {
             overlay.committed(changes, stored.is_ok());
         })
     };
-    let objects = Objects::new(Reader::new(engine.clone()).unwrap(), committer, overlay);
+    let objects = Objects::new(Reader::new(engine.clone(), 0).unwrap(), committer, overlay);
     (engine, Hints::open(objects, &Limits::default()).unwrap())
 }
 

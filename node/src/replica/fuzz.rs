@@ -96,7 +96,7 @@ async fn hints_among_damaged_ones(noise: &mut Noise) {
             overlay.committed(changes, stored.is_ok());
         })
     };
-    let hints = Hints::open(Objects::new(Reader::new(engine).unwrap(), committer, overlay), &limits).unwrap();
+    let hints = Hints::open(Objects::new(Reader::new(engine, 0).unwrap(), committer, overlay), &limits).unwrap();
     let page = |target| (target, futures::executor::block_on(hints.page(target, None, 100)).unwrap());
     let pages: Vec<_> = hints.targets().into_iter().map(page).collect();
     assert!(pages.iter().all(|(_, page)| page.next.is_none()));

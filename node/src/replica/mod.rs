@@ -206,7 +206,7 @@ impl Replica {
     /// When the engine cannot be read.
     pub fn open(parts: ReplicaParts, limits: &Limits) -> Result<Self, EngineError> {
         let ReplicaParts { engine, committer, overlays, ring, actor_ids, wall } = parts;
-        let reader = Reader::new(engine.clone())?;
+        let reader = Reader::new(engine.clone(), limits.object_cache_bytes_max)?;
         let objects = |overlay| Objects::new(reader.clone(), committer.clone(), overlay);
         let hints = Hints::open(objects(overlays.hints), limits)?;
         let (flushed, now) = (Arc::new(Flushed::open(engine.as_ref())?), Hlc::from_wall(millis(wall())));

@@ -402,7 +402,7 @@ mod tests {
             Committer::inline(engine.clone(), &Limits::default(), COMMIT_TIME, move |changes, stored| {
                 told.committed(changes, stored.is_ok());
             });
-        (Objects::new(Reader::new(engine.clone()).unwrap(), committer, overlay), engine)
+        (Objects::new(Reader::new(engine.clone(), cache_bytes).unwrap(), committer, overlay), engine)
     }
 
     async fn put(objects: &Objects, number: u64, value: &'static [u8]) -> Submitted {

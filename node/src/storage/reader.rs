@@ -31,8 +31,10 @@ pub enum Work {
     Scan,
 }
 
-/// The most threads for each kind of [`Work`].
-const THREADS_MAX: [usize; 3] = [64, 4, 4];
+/// Bounds of the number of threads for lookups. Each takes up to 2 MiB, so there is one for each MiB of the object cache.
+const LOOKUP_THREADS: (usize, usize) = (8, 64);
+/// The most threads for each other kind of [`Work`].
+const OTHER_THREADS_MAX: usize = 4;
 
 /// Reads an engine. Clones share their threads.
 #[derive(Clone)]
@@ -57,10 +59,12 @@ impl Reader {
     ///
     /// # Errors
     /// When a thread pool cannot be created.
-    pub fn new(engine: Arc<dyn Engine>) -> Result<Self, EngineError> {
+    pub fn new(engine: Arc<dyn Engine>, object_cache_bytes: usize) -> Result<Self, EngineError> {
+        let lookups = (object_cache_bytes >> 20).clamp(LOOKUP_THREADS.0, LOOKUP_THREADS.1);
+        let threads_max = [lookups, OTHER_THREADS_MAX, OTHER_THREADS_MAX];
         let pool =
             |threads| Builder::new_current_thread().max_blocking_threads(threads).thread_name("reader").build();
-        let pools = engine.simulated_read_time().is_none().then(|| THREADS_MAX.into_iter().map(pool).collect());
+        let pools = engine.simulated_read_time().is_none().then(|| threads_max.into_iter().map(pool).collect());
         let pools = pools.transpose().map_err(|error: std::io::Error| EngineError::Read(error.to_string()))?;
         Ok(Self(Arc::new(Shared { engine, score: AtomicU32::new(SCORE_MAX), pools })))
     }
