@@ -90,7 +90,7 @@ mod tests {
     const NOW_MS: u64 = 1_750_000_000_000;
     const LIFETIME_MS: u64 = 6000;
 
-    /// A timestamp so many milliseconds from now.
+    /// A timestamp relative to now.
     fn at(ms: i64) -> Hlc {
         Hlc::from_wall(NOW_MS.saturating_add_signed(ms))
     }

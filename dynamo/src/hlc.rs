@@ -56,7 +56,7 @@ impl Hlc {
         Self(self.0.saturating_add(Self::from_wall(ms).0))
     }
 
-    /// The timestamp so many milliseconds earlier, or the first there is.
+    /// The timestamp `ms` milliseconds earlier, saturating at zero.
     #[must_use]
     pub fn minus_ms(self, ms: u64) -> Self {
         Self(self.0.saturating_sub(Self::from_wall(ms).0))

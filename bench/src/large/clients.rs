@@ -15,7 +15,7 @@ const PIPELINE: usize = 64;
 #[derive(Clone, Copy)]
 pub struct Load {
     pub clients: usize,
-    /// They choose among so many of the first keys.
+    /// The number of keys that they choose from, starting at the first.
     pub keys: u32,
     pub writes: bool,
 }

@@ -32,7 +32,7 @@ pub struct Arguments {
     /// Duration of each load in each round, in seconds.
     #[arg(long, default_value_t = 5.0)]
     seconds: f64,
-    /// Each figure of a load is the median of so many rounds.
+    /// Number of rounds of each load. The median is reported.
     #[arg(long, default_value_t = 3)]
     rounds: usize,
     /// The Kvrocks program. It is left out if it cannot be run.

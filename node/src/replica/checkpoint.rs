@@ -22,7 +22,7 @@ use std::time::Duration;
 const HEADER_KEY: &[u8] = b"sums";
 const CHECKPOINT_KEY: &[u8] = b"sums-checkpoint";
 const VERSION: u8 = 4;
-/// The log is folded once it has so many records or bytes. A checkpoint takes 1.3 MB, and a start replays about this much at most.
+/// The log is folded once it reaches either of these sizes. A checkpoint takes 1.3 MB, and a start replays about this much at most.
 const RECORDS_MAX: u64 = 8192;
 const LOG_BYTES_MAX: u64 = 8 << 20;
 const FOLD_INTERVAL: Duration = Duration::from_secs(1);

@@ -9,7 +9,7 @@ use dynamo::object::Object;
 use dynamo::ring::LEVEL_SINGLE_TIMESTAMP;
 use std::time::Duration;
 
-/// A proposed timestamp may be so far behind this node's clock, in milliseconds. With an older one, the sender's clock may be behind a write
+/// How far a proposed timestamp may be behind this node's clock, in milliseconds. With an older one, the sender's clock may be behind a write
 /// that this replica has missed.
 pub const PROPOSAL_AGE_MAX_MS: u64 = 250;
 

@@ -12,7 +12,7 @@ use dynamo::token::Token;
 use dynamo::transaction::Message;
 use tokio::sync::{Mutex, MutexGuard};
 
-/// Hash slots share so many queues.
+/// The number of queues, which hash slots share.
 const QUEUES: usize = 1024;
 
 /// Keeps the messages about a hash slot in order while some wait for the disk. A decision that overtook its proposal would leave the

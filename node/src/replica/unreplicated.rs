@@ -6,7 +6,7 @@ use super::Replica;
 use dynamo::token::Token;
 use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
 
-/// Keys share so many counters. A collision costs a read one round trip.
+/// The number of counters, which keys share. A collision costs a read one round trip.
 const COUNTERS: usize = 1 << 14;
 
 pub(super) struct Unreplicated(Vec<AtomicU32>);
