@@ -34,6 +34,9 @@ pub const LEVEL_SHARDS: u32 = 5;
 /// The level from which a plain write has [one timestamp](crate::dating), however often it is sent. Earlier releases would give it another.
 pub const LEVEL_SINGLE_TIMESTAMP: u32 = LEVEL_SHARDS;
 
+/// The level from which transactions over several hash slots are [atomic](crate::transaction#several-slots).
+pub const LEVEL_ATOMIC: u32 = LEVEL_SHARDS;
+
 /// The highest level that this version can read.
 pub const LEVEL_NEWEST: u32 = LEVEL_SHARDS;
 
@@ -46,6 +49,8 @@ pub struct Ring {
     pub epoch: u64,
     /// What nodes may write, so that every member can read it: see [`LEVEL_NEWEST`]. It never goes down.
     pub level: u32,
+    /// The level at which the ring was created, which decides defaults that differ between releases. Unknown below [`LEVEL_ATOMIC`].
+    pub created_at_level: Option<u32>,
     /// Replication factor and default quorums.
     pub quorums: Quorums,
     /// Bytes a second that each node sends, and receives, at most by copying data to where it belongs.
@@ -80,6 +85,7 @@ impl Default for Ring {
             cluster: Uuid::nil(),
             epoch: 1,
             level: LEVEL_NEWEST,
+            created_at_level: Some(LEVEL_NEWEST),
             quorums: Quorums::default(),
             copy_bytes_per_second: COPY_BYTES_PER_SECOND,
             hash_key: HashKey([0; 16]),

@@ -32,6 +32,17 @@
 //! Records are never copied. So before a new list serves, one batch has to be decided by both for each slot that has had any;
 //! see [`Record::is_decided_since`].
 //!
+//! # Several slots
+//!
+//! A transaction over several slots executes in a batch of one of them, its *home slot*, and is committed in two phases. Each other slot
+//! accepts its part as an *intent*: a batch with a [`Condition`]. Then the home slot decides a batch that also writes its *commit record*,
+//! a hidden key, which meets the condition. An intent is decided only when its condition is known to be met.
+//!
+//! * A leader proposes nothing after an intent until it is committed. To abort, it gives up its ballot.
+//! * The leader of the home slot gives up its ballot, too, so that no later commit meets the condition.
+//! * A leader that takes over and finds an intent is [in doubt](Step::InDoubt) until the home slot reports the outcome.
+//! * The home slot reports an abort only after a quorum has accepted a batch in a [later ballot](Proposer::has_fenced).
+//!
 //! What is here are both sides as values: [`Record`], the memory of a holder, and [`Proposer`], a leader for as long as
 //! its ballot lasts. `examples/write.rs` shows each step
 //! of a write; `tests/transaction` has crashes, lost messages and lists that move come in between.
@@ -43,7 +54,7 @@ mod record;
 pub use proposer::{Accepting, Lists, OwnCopy, Proposer, Step};
 pub use record::{Record, Rejection};
 
-use crate::object::Actor;
+use crate::object::{Actor, Object};
 use bytes::Bytes;
 
 /// Names the ballot of one leader. Of two, the higher one wins.
@@ -94,6 +105,25 @@ impl Item {
     }
 }
 
+/// The condition of an intent: that one attempt of a transaction over several slots commits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Condition {
+    /// The home slot.
+    pub home: u16,
+    /// The only ballot of the home slot in which the attempt can commit.
+    pub ballot: BallotNumber,
+    /// How many events of that ballot's actor the commit record has seen after the commit.
+    pub counter: u64,
+}
+
+impl Condition {
+    /// Whether a copy of the commit record proves the commit. A copy that does not may be stale.
+    #[must_use]
+    pub fn is_met_by(&self, commit_record: &Object) -> bool {
+        commit_record.seen_of(self.ballot.actor) >= self.counter
+    }
+}
+
 /// A batch that a leader wants accepted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Proposal {
@@ -111,6 +141,8 @@ pub struct Proposal {
     pub previous: Option<BatchId>,
     /// The keys of that one, with what they hold now for those holders that have not accepted it.
     pub before: Vec<Item>,
+    /// Makes it an intent, which a quorum does not decide by accepting it.
+    pub condition: Option<Condition>,
 }
 
 /// What a leader sends to a holder.

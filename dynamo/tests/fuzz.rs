@@ -188,6 +188,7 @@ fn ring(noise: &mut Noise) -> Ring {
         epoch,
         quorums: Quorums { n, r, w, sloppy: noise.one_in(2) },
         level: if noise.one_in(2) { 1 } else { 2 },
+        created_at_level: None,
         copy_bytes_per_second: noise.number(),
         hash_key: HashKey([7; 16]),
         members,
@@ -245,6 +246,11 @@ fn proposal(noise: &mut Noise) -> Proposal {
         items: items(noise),
         previous: noise.one_in(2).then(|| id(noise)),
         before: items(noise),
+        condition: noise.one_in(2).then(|| dynamo::transaction::Condition {
+            home: 7,
+            ballot: ballot(noise),
+            counter: noise.number(),
+        }),
     }
 }
 

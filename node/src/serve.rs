@@ -93,9 +93,9 @@ pub struct Arguments {
     /// Give all rights to clients that do not log in, even with an ACL file.
     #[arg(long, env = "ANNULUS_LOGIN_OPTIONAL")]
     login_optional: bool,
-    /// What EXEC does with commands on keys of several hash slots.
-    #[arg(long, env = "ANNULUS_CROSS_SLOT_TRANSACTIONS", value_enum, default_value_t)]
-    cross_slot_transactions: CrossSlotTransactions,
+    /// How transactions over several hash slots execute. Default: `atomic` if the ring was created at data level 5, otherwise `batch`.
+    #[arg(long, env = "ANNULUS_CROSS_SLOT_TRANSACTIONS", value_enum)]
+    cross_slot_transactions: Option<CrossSlotTransactions>,
     /// Neither hold nor grant read leases. Every read then queries a quorum, and does not depend on the rates of clocks.
     #[arg(long, env = "ANNULUS_NO_READ_LEASES")]
     no_read_leases: bool,

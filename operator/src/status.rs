@@ -74,6 +74,7 @@ pub fn status(round: &Round<'_>) -> KeyValueClusterStatus {
         ready_replicas: count(observed.pods.iter().filter(|pod| pod.ready && !pod.terminating).count()),
         volume_size: round.volume_size.map(|size| size.0.clone()).or(before.volume_size),
         ring,
+        data_level: round.ring.and_then(|ring| i32::try_from(ring.level).ok()).or(before.data_level),
         rebalance,
         last_rebalance,
         lost_data: round.plan.loss(observed).map(|loss| lost_data(loss, round.cluster)),

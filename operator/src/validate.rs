@@ -5,12 +5,12 @@
 //! that runs keeps the pods that it has, and is scaled and repaired as ever.
 
 use crate::build;
-use crate::crd::{KeyValueCluster, NAME_LENGTH_MAX, VolumePolicy};
+use crate::crd::{CrossSlotTransactions, KeyValueCluster, NAME_LENGTH_MAX, VolumePolicy};
 use crate::location::{Location, LocationError, is_name};
 use crate::quantity;
 use crate::schedule::{self, ScheduleError};
 use annulus_planner::Desired;
-use dynamo::ring::{COPY_BYTES_PER_SECOND, LEVEL_FIRST, LEVEL_NEWEST, Quorums};
+use dynamo::ring::{COPY_BYTES_PER_SECOND, LEVEL_ATOMIC, LEVEL_FIRST, LEVEL_NEWEST, Quorums};
 use dynamo::token::PartitionCount;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::jiff::Timestamp;
@@ -81,6 +81,11 @@ pub enum Invalid {
         /// Of the spec.
         spec: i32,
     },
+    /// Atomic transactions need a higher data level than this.
+    #[error(
+        "spec.redis.crossSlotTransactions: Atomic needs data level {LEVEL_ATOMIC}, and the cluster has {0}; raise spec.dataLevel, or choose Batch"
+    )]
+    AtomicBelowLevel(i32),
     /// The size is none.
     #[error("spec.storage.size must be a size above zero, such as 10Gi, and is {0:?}")]
     Size(String),
@@ -217,6 +222,14 @@ fn copy_bytes_per_second(cluster: &KeyValueCluster) -> Result<u64, Invalid> {
 
 fn data_level(cluster: &KeyValueCluster) -> Result<Option<u32>, Invalid> {
     let level = cluster.spec.data_level;
+    let setting = cluster.spec.redis.as_ref().and_then(|redis| redis.cross_slot_transactions);
+    // The level never goes down. A new cluster without one gets the newest.
+    let highest = level.max(cluster.status.as_ref().and_then(|status| status.data_level));
+    if let Some(level) = highest.filter(|&level| i64::from(level) < LEVEL_ATOMIC.into())
+        && setting == Some(CrossSlotTransactions::Atomic)
+    {
+        return Err(Invalid::AtomicBelowLevel(level));
+    }
     level.map(|level| range("dataLevel", level, LEVEL_FIRST, LEVEL_NEWEST)).transpose()
 }
 

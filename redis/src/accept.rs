@@ -9,7 +9,7 @@ use crate::state::server::Server;
 use crate::state::slots::SlotsCache;
 use crate::state::slow_log::SlowLog;
 use crate::store::KeyValue;
-use crate::transaction::across_slots::AcrossSlots;
+use crate::transaction::legacy::across_slots::AcrossSlots;
 use crate::transaction::program::Runner;
 use crate::transaction::scripts::Scripts;
 use crate::users::acl::Acl;
@@ -62,6 +62,7 @@ pub async fn serve<I, IO>(
         slow_log: SlowLog::default(),
         errors: ErrorCounts::default(),
         walks: Semaphore::new(WALKS_MAX),
+        home_slots: Default::default(),
         across_slots: AcrossSlots::new(store.clone()),
         memory: metrics.memory.clone(),
         broker: store.broker(),

@@ -73,8 +73,8 @@ pub struct RedisSettings {
     pub token_keys: Option<PathBuf>,
     /// Whether clients that do not log in may do everything, though there are users.
     pub login_optional: bool,
-    /// What EXEC does with commands on keys of several hash slots.
-    pub cross_slot_transactions: CrossSlotTransactions,
+    /// How transactions over several hash slots execute. `None`: atomically if the ring was created at data level 5 or later.
+    pub cross_slot_transactions: Option<CrossSlotTransactions>,
     /// Whether clients may or must speak TLS, over gRPC too.
     pub tls: ClientTls,
 }
@@ -91,11 +91,12 @@ pub enum ClientTls {
     Required,
 }
 
-/// What EXEC does with commands on keys of several hash slots, which cannot be carried out in one step.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
+/// How transactions over several hash slots execute.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum CrossSlotTransactions {
-    /// Carry them out slot by slot. Watched keys are checked before the first command.
-    #[default]
+    /// EXEC is atomic. Below data level 5, this is the same as `batch`.
+    Atomic,
+    /// EXEC executes slot by slot. At data level 5, it is atomic after WATCH.
     Batch,
     /// Refuse them with `CROSSSLOT`, as Redis Cluster does.
     Refuse,

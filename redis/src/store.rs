@@ -2,14 +2,15 @@
 
 use crate::broker::events::KeyEvent;
 use crate::broker::{Broker, Message, Names, Subscription};
-use crate::collections::PageKey;
+use crate::collections::{PageKey, in_slot};
 use crate::config::Limits;
 use crate::database::Database;
 use async_trait::async_trait;
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
-use dynamo::object::{By, Change, Context, Object, Outcome, Payload, Refusal};
-use dynamo::ring::{LEVEL_FIRST, RingView};
+use dynamo::object::{Actor, By, Change, Context, Object, Outcome, Payload, Refusal};
+use dynamo::ring::{LEVEL_FIRST, Quorums, RingView};
+use dynamo::token::slot;
 use futures::future::BoxFuture;
 use futures::stream::{self, StreamExt};
 use std::collections::{BTreeMap, HashMap};
@@ -56,17 +57,27 @@ pub trait KeyValue: Send + Sync + 'static {
     /// Carries out a change as a [transaction](KeyValue::transact) on the one key. [`Outcome::Refused`]: nothing was written.
     async fn change(&self, key: Bytes, change: Change, options: Consistency) -> Result<Outcome, RequestError>;
 
-    /// Reads keys of one hash slot, runs a program over them and stores what it wrote, in one step: other transactions
-    /// come before or after it, as long as a majority of the slot's holders can be reached. Returns the program's reply.
+    /// Reads keys, runs a program over them and stores its writes, atomically and in isolation from other transactions. It needs a majority
+    /// of the replicas of each hash slot. Returns the program's reply.
     ///
-    /// The first key says which slot it is; the program may ask for more of it. After [`RequestError::Uncertain`], and if the storage
-    /// has failed, it is open whether anything was written; after other errors nothing was.
+    /// The leader of the first key's slot executes it, and the program may ask for more keys. Below data level 5, all must be in that slot.
+    /// After [`RequestError::Uncertain`] and [`RequestError::Storage`] the outcome is unknown. After other errors nothing was written.
     async fn transact(
         &self,
         keys: Vec<Bytes>,
         program: Bytes,
         options: Consistency,
     ) -> Result<Bytes, RequestError>;
+
+    /// Like [`transact`](KeyValue::transact), for a program over several slots that is expected to write nothing. It may take no locks.
+    async fn read_atomically(
+        &self,
+        keys: Vec<Bytes>,
+        program: Bytes,
+        options: Consistency,
+    ) -> Result<Bytes, RequestError> {
+        self.transact(keys, program, options).await
+    }
 
     /// Has a client wait in line for something to [take](crate::available_items) from one of some keys. What is returned ends when it is called; `None`:
     /// no node keeps a line, and the client has to look again and again.
@@ -194,6 +205,14 @@ pub struct Consistency {
     pub strict: bool,
     /// Of a transaction for a client that was [called](KeyValue::join_wait_queues): called clients before it in the line take first.
     pub place: Option<PlaceInLine>,
+}
+
+impl Consistency {
+    /// Reads that see every committed transaction: from a majority, without fallbacks or leases.
+    #[must_use]
+    pub fn majority(quorums: Quorums) -> Self {
+        Self { read: Some(quorums.n / 2 + 1), strict: true, ..Self::default() }
+    }
 }
 
 /// One write.
@@ -341,6 +360,20 @@ pub const WRITTEN_BYTES_MAX: usize = 16 << 20;
 /// Most bytes that the keys of a transaction hold before it.
 pub const HELD_BYTES_MAX: usize = 32 << 20;
 
+const COMMIT_RECORD: &[u8] = b"commit";
+
+/// The hidden key that a home slot writes to commit a transaction over several slots. It is never deleted or flushed.
+#[must_use]
+pub fn commit_record(slot: u16) -> Bytes {
+    Database::OF_SCRIPTS.stored(&in_slot(slot, COMMIT_RECORD))
+}
+
+/// Whether a stored key is a [`commit_record`].
+#[must_use]
+pub fn is_commit_record(stored: &[u8]) -> bool {
+    stored.ends_with(COMMIT_RECORD) && commit_record(slot(stored)) == stored
+}
+
 /// What keys hold, as a transaction finds them. Nothing else changes them while it runs.
 pub trait Objects: Send + Sync {
     /// The object of a key, an empty one if the key was never written. `None`: it has to be read first.
@@ -354,6 +387,17 @@ pub trait Objects: Send + Sync {
     /// How far what a transaction writes to a key is [backdated](Object::backdated) at most. `None`: not at all.
     fn earliest_timestamp(&self, _key: &Bytes) -> Option<Hlc> {
         None
+    }
+
+    /// The actor that writes a key, if it is not that of the [`Snapshot`]. Each hash slot has its own.
+    fn actor_of(&self, _key: &Bytes) -> Option<Actor> {
+        None
+    }
+}
+
+impl Objects for BTreeMap<Bytes, Object> {
+    fn get(&self, key: &Bytes) -> Option<Object> {
+        Self::get(self, key).cloned()
     }
 }
 
@@ -381,7 +425,8 @@ impl Snapshot {
         for (key, object) in &mut writes {
             if let Some(earliest) = self.objects.earliest_timestamp(key) {
                 let before = self.objects.get(key).unwrap_or_default();
-                *object = std::mem::take(object).backdated(self.by.actor, &before, earliest);
+                let actor = self.objects.actor_of(key).unwrap_or(self.by.actor);
+                *object = std::mem::take(object).backdated(actor, &before, earliest);
             }
         }
         writes
@@ -401,6 +446,12 @@ impl Snapshot {
         }
         if missing.is_empty() { Ok(objects) } else { Err(missing) }
     }
+}
+
+/// The actor of a program whose writes are not stored as they are.
+#[must_use]
+pub fn placeholder_actor() -> Actor {
+    Actor { incarnation: 0, birth: rand::random() }
 }
 
 /// What became of a program.

@@ -3,7 +3,7 @@
 use super::{Change, DesiredRing, MoveError, Wanted};
 use crate::claim::{self, Candidate};
 use crate::preference::{MemberIndex, preference_lists};
-use crate::ring::{Member, MemberState, Placement, Ring, Target};
+use crate::ring::{LEVEL_ATOMIC, Member, MemberState, Placement, Ring, Target};
 use crate::token::HashKey;
 use std::collections::BTreeSet;
 use uuid::Uuid;
@@ -25,6 +25,7 @@ pub fn create(cluster: Uuid, hash_key: HashKey, desired: &DesiredRing) -> Result
         cluster,
         epoch: 1,
         level: desired.level,
+        created_at_level: Some(desired.level).filter(|level| *level >= LEVEL_ATOMIC),
         quorums: desired.quorums,
         copy_bytes_per_second: desired.copy_bytes_per_second,
         hash_key,

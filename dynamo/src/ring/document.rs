@@ -5,8 +5,8 @@
 //! the document's own, which is always safe. Q = 1024 with n = 3 stays under 64 KiB.
 
 use super::{
-    COPY_BYTES_PER_SECOND, LEVEL_FIRST, LEVEL_NEWEST, Member, PendingReplicas, Phase, Placement, Quorums, Ring,
-    Target,
+    COPY_BYTES_PER_SECOND, LEVEL_ATOMIC, LEVEL_FIRST, LEVEL_NEWEST, Member, PendingReplicas, Phase, Placement,
+    Quorums, Ring, Target,
 };
 use crate::preference::MemberIndex;
 use crate::token::{HashKey, PartitionCount};
@@ -69,6 +69,8 @@ struct Text {
     // Nodes of level 1 refuse fields that they do not know, so the first level is not named.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     level: Option<u32>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    created_at_level: Option<u32>,
     n: u8,
     r: u8,
     w: u8,
@@ -89,6 +91,7 @@ pub fn to_json(ring: &Ring) -> String {
         cluster: ring.cluster,
         epoch: ring.epoch,
         level: Some(ring.level).filter(|level| *level != LEVEL_FIRST),
+        created_at_level: ring.created_at_level.filter(|_| ring.level >= LEVEL_ATOMIC),
         n: ring.quorums.n,
         r: ring.quorums.r,
         w: ring.quorums.w,
@@ -122,7 +125,7 @@ pub fn from_json(json: &[u8]) -> Result<Ring, DocumentError> {
     if n == 0 || r == 0 || w == 0 || r > n || w > n {
         return Err(DocumentError::Quorums { n, r, w });
     }
-    let Text { cluster, epoch, hash_key, members, target, .. } = text;
+    let Text { cluster, epoch, created_at_level, hash_key, members, target, .. } = text;
     if !members.is_sorted_by(|a, b| a.index < b.index) {
         return Err(DocumentError::MemberOrder);
     }
@@ -145,7 +148,18 @@ pub fn from_json(json: &[u8]) -> Result<Ring, DocumentError> {
         return Err(DocumentError::Target);
     }
     let quorums = Quorums { n, r, w, sloppy: text.sloppy };
-    Ok(Ring { cluster, epoch, level, quorums, copy_bytes_per_second, hash_key, members, partitions, target })
+    Ok(Ring {
+        cluster,
+        epoch,
+        level,
+        created_at_level,
+        quorums,
+        copy_bytes_per_second,
+        hash_key,
+        members,
+        partitions,
+        target,
+    })
 }
 
 fn check_list(

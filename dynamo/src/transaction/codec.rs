@@ -6,17 +6,21 @@
 //! answer    = version:u8 (1)  kind:u8  fields
 //! ballot    = counter:varint (≤ 2^62)  actor                  as in an object
 //! batch     = ballot  number:varint
-//! proposal  = ballot  number:varint  since:varint  batch  items  optional batch  items
+//! proposal  = ballot  number:varint  since:varint  batch  items  [2 condition]  optional batch  items
+//! condition = home:varint (< 16384)  ballot  counter:varint   from data level 5
 //! items     = count:varint  (key:bytes  object:bytes)*
 //! bytes     = length:varint  bytes
 //! optional  = 0 | 1 …
 //! ```
 
-use super::{Answer, BallotNumber, BatchId, Item, Message, Proposal, Record};
+use super::{Answer, BallotNumber, BatchId, Condition, Item, Message, Proposal, Record};
 use crate::object::{CodecError, Context, Reader, put_actor, put_bytes, put_varint};
+use crate::token::SLOTS;
 use bytes::{BufMut, Bytes, BytesMut};
 
 const VERSION: u8 = 1;
+/// Precedes the condition of an intent. Earlier releases reject it, since they expect an optional there.
+const CONDITION: u8 = 2;
 
 type Input = Reader<Bytes>;
 
@@ -143,6 +147,24 @@ impl Answer {
     }
 }
 
+impl Condition {
+    /// The condition as bytes.
+    #[must_use]
+    pub fn encode(&self) -> Bytes {
+        let mut to = begin(0);
+        put_condition(&mut to, self);
+        to.freeze()
+    }
+
+    /// Reads what [`encode`](Condition::encode) wrote.
+    ///
+    /// # Errors
+    /// [`CodecError`], for anything that it would not have written.
+    pub fn decode(encoded: Bytes) -> Result<Self, CodecError> {
+        whole(encoded, condition)
+    }
+}
+
 fn begin(room: usize) -> BytesMut {
     let mut to = BytesMut::with_capacity(room + 64);
     to.put_u8(VERSION);
@@ -192,20 +214,35 @@ fn put_proposal(to: &mut BytesMut, proposal: &Proposal) {
     put_varint(to, proposal.placement_epoch);
     put_id(to, &proposal.id);
     put_items(to, &proposal.items);
+    if let Some(condition) = &proposal.condition {
+        to.put_u8(CONDITION);
+        put_condition(to, condition);
+    }
     put_optional(to, proposal.previous.as_ref(), put_id);
     put_items(to, &proposal.before);
 }
 
 fn proposal(from: &mut Input) -> Result<Proposal, CodecError> {
-    Ok(Proposal {
-        ballot: ballot(from)?,
-        number: from.varint()?,
-        placement_epoch: from.varint()?,
-        id: batch_id(from)?,
-        items: items(from)?,
-        previous: optional(from, batch_id)?,
-        before: items(from)?,
-    })
+    let (ballot, number, placement_epoch) = (ballot(from)?, from.varint()?, from.varint()?);
+    let (id, written) = (batch_id(from)?, items(from)?);
+    let (condition, previous) = match from.byte()? {
+        0 => (None, None),
+        1 => (None, Some(batch_id(from)?)),
+        CONDITION => (Some(condition(from)?), optional(from, batch_id)?),
+        _ => return Err(CodecError::NotCanonical),
+    };
+    Ok(Proposal { ballot, number, placement_epoch, id, items: written, previous, before: items(from)?, condition })
+}
+
+fn put_condition(to: &mut BytesMut, condition: &Condition) {
+    put_varint(to, condition.home.into());
+    put_ballot(to, condition.ballot);
+    put_varint(to, condition.counter);
+}
+
+fn condition(from: &mut Input) -> Result<Condition, CodecError> {
+    let home = u16::try_from(from.varint()?).ok().filter(|&home| home < SLOTS).ok_or(CodecError::NotCanonical)?;
+    Ok(Condition { home, ballot: ballot(from)?, counter: from.varint()? })
 }
 
 fn put_hashes(to: &mut BytesMut, keys: &[(Bytes, u64)]) {

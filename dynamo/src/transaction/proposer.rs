@@ -1,6 +1,6 @@
 //! A leader of the transactions on a slot, for as long as its ballot lasts.
 
-use super::{Answer, BallotNumber, BatchId, Item, Message, Proposal};
+use super::{Answer, BallotNumber, BatchId, Condition, Item, Message, Proposal};
 use crate::object::Object;
 use crate::preference::MemberIndex;
 use crate::quorum::{Outcome, Progress, ReadQuorum, WriteQuorum};
@@ -93,6 +93,10 @@ pub enum Step {
     AcceptHere(MemberIndex, Message),
     /// The batch is decided: to be merged into the data here, and told to the other holders.
     Decided(BatchId, Vec<Item>),
+    /// A quorum has accepted the intent. The leader has to [commit](Proposer::commit) it, or to give up its ballot.
+    Prepared(BatchId),
+    /// It has found an intent while it took over, and has to [resolve](Proposer::resolve) that.
+    InDoubt(Condition),
     /// A higher ballot was promised: this one has ended. A batch that was proposed may be decided all the same.
     Lost(BallotNumber),
     /// Too few can be reached. This ballot has ended too.
@@ -130,6 +134,8 @@ enum Phase {
     Preparing { quorum: ReadQuorum, found: Option<Proposal>, has: Vec<MemberIndex>, resolves_proposal: bool },
     Reading { quorum: ReadQuorum, known: Vec<OwnCopy>, versions: Vec<Versions> },
     Proposing { quorum: WriteQuorum, replicas: usize, proposal: Proposal, from: Option<Own> },
+    Prepared { intent: Proposal, has: Vec<MemberIndex> },
+    InDoubt { intent: Proposal, has: Vec<MemberIndex>, resolves_proposal: bool },
     Resting,
 }
 
@@ -169,6 +175,12 @@ impl Proposer {
     #[must_use]
     pub fn ballot(&self) -> BallotNumber {
         self.ballot
+    }
+
+    /// Whether a batch of that ballot can no longer be decided, unless it has been. To be called between two batches.
+    #[must_use]
+    pub fn has_fenced(&self, earlier: BallotNumber) -> bool {
+        self.ballot > earlier && self.number > 0
     }
 
     /// Number of the question that is being asked: answers to others are not heard.
@@ -214,10 +226,45 @@ impl Proposer {
     /// `before`: what the [keys](Proposer::keys_before) of the batch before hold now. `replicas`: how many of each list must
     /// accept it, if more than a quorum.
     pub fn propose(&mut self, items: Vec<Item>, before: Vec<Item>, replicas: usize) -> BatchId {
-        self.propose_new(items, before, replicas, None)
+        self.propose_batch(self.next_batch(items, before), replicas, None)
     }
 
-    /// The same for a batch that was computed from what the leader, which is `me`, has of these keys, by their hashes.
+    /// Like [`propose`](Proposer::propose), for an intent. It ends with [`Step::Prepared`].
+    pub fn prepare(&mut self, items: Vec<Item>, before: Vec<Item>, replicas: usize, condition: Condition) {
+        let intent = Proposal { condition: Some(condition), ..self.next_batch(items, before) };
+        self.propose_batch(intent, replicas, None);
+    }
+
+    /// Decides the prepared intent, whose condition is met. `None`: there is none.
+    pub fn commit(&mut self) -> Option<Step> {
+        let Phase::Prepared { intent, has } = std::mem::replace(&mut self.phase, Phase::Resting) else {
+            return None;
+        };
+        Some(self.decided(intent, has))
+    }
+
+    /// Continues to take over after [`Step::InDoubt`]. `None`: it is not in doubt.
+    ///
+    /// If the outcome is unknown, the intent is proposed again as it is. That fences earlier ballots, so that the slot can report outcomes
+    /// as a home slot: two slots may be in doubt about each other. After that the leader may read, but must give up its ballot.
+    pub fn resolve(&mut self, is_committed: Option<bool>) -> Option<Step> {
+        let Phase::InDoubt { intent, has, resolves_proposal } = std::mem::replace(&mut self.phase, Phase::Resting)
+        else {
+            return None;
+        };
+        let batch = match is_committed {
+            Some(true) => {
+                return Some(self.recover(Proposal { condition: None, ..intent }, has, resolves_proposal));
+            }
+            // Under a new id: holders that have the intent would apply it when they hear that its id is decided.
+            Some(false) => Proposal { previous: intent.previous, ..self.next_batch(Vec::new(), intent.before) },
+            None => intent,
+        };
+        self.propose_batch(batch, 0, None);
+        Some(Step::Ask)
+    }
+
+    /// Like [`propose`](Proposer::propose), for a batch that was computed from what the leader, which is `me`, has of these keys, by their hashes.
     pub fn propose_from_own(
         &mut self,
         me: MemberIndex,
@@ -225,13 +272,14 @@ impl Proposer {
         items: Vec<Item>,
         before: Vec<Item>,
     ) -> BatchId {
-        self.propose_new(items, before, 0, Some(Own { me, keys, voted: false, differs: false }))
+        self.propose_batch(self.next_batch(items, before), 0, Some(Own { me, keys, voted: false, differs: false }))
     }
 
-    fn propose_new(&mut self, items: Vec<Item>, before: Vec<Item>, replicas: usize, from: Option<Own>) -> BatchId {
-        let id = BatchId { ballot: self.ballot, number: self.number + 1 };
-        self.propose_batch(id, items, self.decided_last(), before, replicas, from);
-        id
+    /// A new batch that follows the one decided last.
+    fn next_batch(&self, items: Vec<Item>, before: Vec<Item>) -> Proposal {
+        let (ballot, number, placement_epoch) = (self.ballot, self.number + 1, self.lists.placement_epoch);
+        let (id, previous) = (BatchId { ballot, number }, self.decided_last());
+        Proposal { ballot, number, placement_epoch, id, items, previous, before, condition: None }
     }
 
     /// Whether the batch that was proposed last has met holders that have something else than the leader.
@@ -240,20 +288,14 @@ impl Proposer {
         matches!(&self.phase, Phase::Proposing { from: Some(Own { differs: true, .. }), .. })
     }
 
-    fn propose_batch(
-        &mut self,
-        id: BatchId,
-        items: Vec<Item>,
-        previous: Option<BatchId>,
-        before: Vec<Item>,
-        replicas: usize,
-        from: Option<Own>,
-    ) {
+    /// Proposes a batch in this ballot, in whichever it was proposed first.
+    fn propose_batch(&mut self, batch: Proposal, replicas: usize, from: Option<Own>) -> BatchId {
         self.number += 1;
         let (ballot, number, placement_epoch) = (self.ballot, self.number, self.lists.placement_epoch);
-        let proposal = Proposal { ballot, number, placement_epoch, id, items, previous, before };
+        let (id, proposal) = (batch.id, Proposal { ballot, number, placement_epoch, ..batch });
         let quorum = WriteQuorum::new(&self.lists.needed(replicas, |list| list.wanted), false);
         self.ask(Phase::Proposing { quorum, replicas, proposal, from });
+        id
     }
 
     fn ask(&mut self, phase: Phase) {
@@ -276,7 +318,7 @@ impl Proposer {
                 let asked = quorum.missing().into_iter().filter(|&member| may_vote(member));
                 asked.map(|member| (member, self.accept(member, proposal, from.as_ref()))).collect()
             }
-            Phase::Resting => Vec::new(),
+            Phase::Prepared { .. } | Phase::InDoubt { .. } | Phase::Resting => Vec::new(),
         }
     }
 
@@ -332,7 +374,7 @@ impl Proposer {
                     progress => progress,
                 }
             }
-            Phase::Resting => Progress::Waiting,
+            Phase::Prepared { .. } | Phase::InDoubt { .. } | Phase::Resting => Progress::Waiting,
         };
         match progress {
             Progress::Waiting => self.vote().unwrap_or(Step::Waiting),
@@ -371,15 +413,13 @@ impl Proposer {
         self.question += 1;
         match std::mem::replace(&mut self.phase, Phase::Resting) {
             Phase::Preparing { found: None, resolves_proposal: false, .. } => Step::TookOver,
-            Phase::Preparing { found: Some(found), has, resolves_proposal: false, .. }
-                if self.is_decided(&found, &has) =>
-            {
-                self.decided(found, has)
-            }
-            Phase::Preparing { found: Some(found), .. } => {
-                self.propose_batch(found.id, found.items, found.previous, found.before, 0, None);
-                Step::Ask
-            }
+            Phase::Preparing { found: Some(found), has, resolves_proposal, .. } => match found.condition {
+                Some(condition) => {
+                    self.phase = Phase::InDoubt { intent: found, has, resolves_proposal };
+                    Step::InDoubt(condition)
+                }
+                None => self.recover(found, has, resolves_proposal),
+            },
             Phase::Preparing { found: None, .. } => {
                 self.propose(Vec::new(), Vec::new(), 0);
                 Step::Ask
@@ -392,9 +432,23 @@ impl Proposer {
                 });
                 Step::Read(known.into_iter().map(|known| known.item.key).zip(objects).collect())
             }
+            Phase::Proposing { quorum, proposal, .. } if proposal.condition.is_some() => {
+                let id = proposal.id;
+                self.phase = Phase::Prepared { intent: proposal, has: quorum.acknowledged() };
+                Step::Prepared(id)
+            }
             Phase::Proposing { quorum, proposal, .. } => self.decided(proposal, quorum.acknowledged()),
-            Phase::Resting => Step::Waiting,
+            Phase::Prepared { .. } | Phase::InDoubt { .. } | Phase::Resting => Step::Waiting,
         }
+    }
+
+    /// Has the batch decided that was found while taking over.
+    fn recover(&mut self, found: Proposal, has: Vec<MemberIndex>, resolves_proposal: bool) -> Step {
+        if !resolves_proposal && self.is_decided(&found, &has) {
+            return self.decided(found, has);
+        }
+        self.propose_batch(found, 0, None);
+        Step::Ask
     }
 
     /// Whether a batch was decided by the lists that are still the same, if these have accepted it in the same place.

@@ -1,6 +1,6 @@
 //! What a holder remembers of the transactions on a slot, and how it answers a leader.
 
-use super::{BallotNumber, BatchId, Item, Proposal};
+use super::{BallotNumber, BatchId, Condition, Item, Proposal};
 use bytes::Bytes;
 
 /// Why a batch was not accepted. Nothing was changed.
@@ -99,6 +99,7 @@ impl Record {
             return Vec::new();
         };
         self.decided = true;
+        mine.condition = None;
         let keys = mine.items.iter().map(Item::without_object).collect();
         std::mem::replace(&mut mine.items, keys)
     }
@@ -116,10 +117,17 @@ impl Record {
         Ok(Some(found))
     }
 
-    /// The batch that was accepted and is not known to be decided, if it writes anything.
+    /// The batch that was accepted and is not known to be decided, if it writes anything or is an intent.
     #[must_use]
     pub fn undecided(&self) -> Option<BatchId> {
-        self.accepted.as_ref().filter(|mine| !self.decided && !mine.items.is_empty()).map(|mine| mine.id)
+        let matters = |mine: &&Proposal| !mine.items.is_empty() || mine.condition.is_some();
+        self.accepted.as_ref().filter(|_| !self.decided).filter(matters).map(|mine| mine.id)
+    }
+
+    /// The condition of the undecided batch, if that is an intent.
+    #[must_use]
+    pub fn condition(&self) -> Option<Condition> {
+        self.accepted.as_ref()?.condition
     }
 
     /// The undecided batch that writes a key, and what it writes there. A read of the key has to wait for it: a client may have been

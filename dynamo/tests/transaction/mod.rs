@@ -66,7 +66,16 @@ fn what_is_known_to_be_decided_is_not_proposed_again() {
     let ballot = BallotNumber::above(BallotNumber::default(), actor);
     let batch = |number, placement_epoch| {
         let id = BatchId { ballot, number: 1 };
-        Some(Proposal { ballot, number, placement_epoch, id, items: vec![], previous: None, before: vec![] })
+        Some(Proposal {
+            ballot,
+            number,
+            placement_epoch,
+            id,
+            items: vec![],
+            previous: None,
+            before: vec![],
+            condition: None,
+        })
     };
     let steps = |answers: [Option<Proposal>; 2], settles| {
         let mut proposer = Proposer::take_over(lists.clone(), BallotNumber::above(ballot, actor), settles);

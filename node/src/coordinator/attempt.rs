@@ -5,6 +5,8 @@ use crate::config::Limits;
 use crate::replica::ReplicaError;
 use annulus_proto::v1::{Failure, failure, reply};
 use dynamo::hlc::Hlc;
+use dynamo::transaction::Condition;
+use std::collections::BTreeSet;
 use std::future::Future;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
@@ -33,8 +35,30 @@ pub(super) enum BallotError {
     Differs,
     /// Too many disks are full. `why`: what one of the holders says. `is_accepted`: another one has accepted the batch.
     DiskFull { why: String, is_accepted: bool },
-    /// It could not go on.
+    /// The slot has an intent whose outcome this node has to learn first.
+    InDoubt(Condition),
+    /// Other slots are not available to the batch. Nothing was written.
+    Blocked(Blocked),
+    /// It could not continue.
     Failed(AttemptError),
+}
+
+/// Why a batch could not read or prepare other slots.
+pub(super) enum Blocked {
+    /// These slots refused or did not answer. With an `error`, the transactions that need them fail. Otherwise they retry.
+    By { slots: BTreeSet<u16>, error: Option<RequestError> },
+    /// Their keys hold more than a batch may read.
+    TooLarge,
+}
+
+impl Blocked {
+    pub(super) fn retry(slots: impl IntoIterator<Item = u16>) -> Self {
+        Self::By { slots: slots.into_iter().collect(), error: None }
+    }
+
+    pub(super) fn failed(slots: impl IntoIterator<Item = u16>, error: RequestError) -> Self {
+        Self::By { slots: slots.into_iter().collect(), error: Some(error) }
+    }
 }
 
 impl<E: Into<AttemptError>> From<E> for BallotError {

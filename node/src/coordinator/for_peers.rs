@@ -1,7 +1,7 @@
 //! What this node does for its peers: for their coordinators, and as a leader or holder of hash slots.
 
 use super::attempt::{AttemptError, failed, invalid};
-use super::slot::{Body, Transaction, preference_list};
+use super::slot::{Body, CONCLUDED_AT_ONCE, Transaction, preference_list};
 use super::timestamps::{DatingFields, Timestamps, outcome_unknown};
 use super::{Causality, Consistency, Coordinator, RequestError, Write};
 use crate::fault_injection;
@@ -13,24 +13,22 @@ use crate::sync;
 use annulus_proto::uuid_from;
 use annulus_proto::v1::peer_server::Peer;
 use annulus_proto::v1::{
-    Ballot, CollectReply, CollectRequest, CompareReply, CompareRequest, Coordinate, Coordinated, ExportRequest,
-    Failure, Found, Hint, PageReply, PageRequest, PullReply, PullRequest, Read, Request, StaleEpoch, Stored,
-    TakeReply, TakeRequest, Transact, Wait, coordinate, failure, found, read, reply, request::Operation,
+    Attempt, Ballot, CollectReply, CollectRequest, CompareReply, CompareRequest, Coordinate, Coordinated,
+    ExportRequest, Failure, Found, Hint, PageReply, PageRequest, PullReply, PullRequest, Read, Request,
+    StaleEpoch, Stored, TakeReply, TakeRequest, Transact, Wait, coordinate, failure, found, read, reply,
+    request::Operation,
 };
 use bytes::Bytes;
 use dynamo::dating::Dating;
 use dynamo::hlc::Hlc;
 use dynamo::object::{Change, Context, Payload};
 use dynamo::token::{SLOTS, Token, slot, slots};
-use dynamo::transaction::{Answer, Message};
+use dynamo::transaction::{Answer, Condition, Message};
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt};
 use std::sync::Arc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Response, Status, Streaming};
-
-/// Slots on which a batch is decided at the same time, for a partition whose lists are about to change.
-const CONCLUDED_AT_ONCE: usize = 64;
 
 /// How often a peer's read begins anew because a commit has failed here meanwhile.
 const READS_MAX: usize = 10;
@@ -116,16 +114,7 @@ impl Coordinator {
             Some(Operation::GrantLease(asked)) => Ok(reply::Result::Lease(self.grant_lease(&asked).await)),
             Some(Operation::Read(read)) => self.read_for(installed, &read).await.map_err(refused),
             Some(Operation::Ballot(ballot)) => {
-                let (answer, durable) = Box::pin(self.answer_ballot(&ballot, placement_epoch)).await?;
-                match (answer, durable) {
-                    // That a batch was accepted is told like that any object was stored.
-                    (Answer::Accepted, durable) => return Ok(stored(durable, Stored::default())),
-                    (answer, Some(durable)) => {
-                        durable.await.map_err(|error| self.refusal(error.into()))?;
-                        Ok(reply::Result::Ballot(answer.encode()))
-                    }
-                    (answer, None) => Ok(reply::Result::Ballot(answer.encode())),
-                }
+                return Box::pin(self.answer_ballot(&ballot, placement_epoch)).await;
             }
             Some(Operation::Hint(hint)) => return self.hold_for(installed, token, &key, hint).await,
             Some(Operation::ReadHint(hint)) => {
@@ -140,6 +129,8 @@ impl Coordinator {
             }
             Some(Operation::Coordinate(message)) => Box::pin(self.coordinate_for(installed, &key, message)).await,
             Some(Operation::Transact(message)) => Box::pin(self.transact_for(installed, message)).await,
+            Some(Operation::Attempt(attempt)) => self.participate_for(attempt).await,
+            Some(Operation::Outcome(condition)) => Box::pin(self.report_outcome_for(condition)).await,
             Some(Operation::Publish(message)) => Ok(self.deliver_for(&message)),
             Some(Operation::Expired(expired)) => Ok(self.deliver_expired(&expired)),
             Some(Operation::Subscribers(asked)) => Ok(self.subscribers_for(&asked)),
@@ -293,17 +284,32 @@ impl Coordinator {
         Ok(Body::Change(Box::new(change)))
     }
 
-    /// Answers a coordinator of transactions. The second resolves when the answer may be given.
-    async fn answer_ballot(
-        &self,
-        ballot: &Ballot,
-        placement_epoch: u64,
-    ) -> Result<(Answer, Option<Submitted>), reply::Result> {
+    /// Answers the leader of a slot as one of its replicas.
+    async fn answer_ballot(&self, ballot: &Ballot, placement_epoch: u64) -> Result<Handled, reply::Result> {
         let slot = u16::try_from(ballot.slot).ok().filter(|slot| *slot < SLOTS);
         let slot = slot.ok_or_else(|| failed(failure::Code::Invalid, "there is no such hash slot"))?;
         let message = Message::decode(ballot.message.clone()).map_err(invalid)?;
         self.parts.replica.observe(Hlc(ballot.now));
-        self.answer_as_holder(slot, message, placement_epoch).await.map_err(|error| self.refusal(error))
+        let answered = self.answer_as_holder(slot, message, placement_epoch).await;
+        let (answer, durable) = answered.map_err(|error| self.refusal(error))?;
+        // An accepted batch is acknowledged like any stored object.
+        if answer == Answer::Accepted {
+            return Ok(stored(durable, Stored::default()));
+        }
+        if let Some(durable) = durable {
+            durable.await.map_err(|error| self.refusal(error.into()))?;
+        }
+        Ok(Handled::Done(reply::Result::Ballot(answer.encode())))
+    }
+
+    async fn participate_for(&self, attempt: Attempt) -> Result<reply::Result, reply::Result> {
+        let released = |_| failed(failure::Code::Unavailable, "the locks of the attempt were released");
+        self.participate(attempt).await.map(reply::Result::Attempt).map_err(released)
+    }
+
+    async fn report_outcome_for(&self, condition: Bytes) -> Result<reply::Result, reply::Result> {
+        let outcome = self.in_time(self.report_outcome(Condition::decode(condition).map_err(invalid)?)).await;
+        outcome.map(reply::Result::IsCommitted).map_err(|error| self.reply_to(&error))
     }
 
     /// Has a batch decided by the lists in force on each slot of a partition that this node remembers transactions on.
@@ -398,7 +404,7 @@ fn from_message(message: Coordinate) -> Result<(Write, Consistency), dynamo::obj
     Ok((Write { payload, expires_at_ms: message.expires_at_ms, causality }, options))
 }
 
-fn code_of(error: &RequestError) -> failure::Code {
+pub(super) fn code_of(error: &RequestError) -> failure::Code {
     match error {
         RequestError::Unavailable { .. } | RequestError::Uncertain(_) | RequestError::TimedOut(_) => {
             failure::Code::Unavailable

@@ -101,7 +101,7 @@ pub(super) fn unreachable(installed: &Installed, members: &[MemberIndex]) -> Req
     RequestError::Unavailable { got: 0, need: 1, missing: format!("{} (unreachable)", names.join(", ")) }
 }
 
-fn from_failure(failure: Failure) -> RequestError {
+pub(super) fn from_failure(failure: Failure) -> RequestError {
     match failure::Code::try_from(failure.code) {
         Ok(failure::Code::Overloaded) => RequestError::Overloaded("a replica's queue is full"),
         Ok(failure::Code::Invalid) => RequestError::Invalid(failure.message),

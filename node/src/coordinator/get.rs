@@ -481,6 +481,11 @@ pub(super) fn decode(object: Bytes) -> Result<Object, CodecError> {
     if object.is_empty() { Ok(Object::default()) } else { Object::decode(object) }
 }
 
+/// The inverse of [`decode`].
+pub(super) fn encode(object: &Object) -> Bytes {
+    if object.is_empty() { Bytes::new() } else { object.encode() }
+}
+
 /// The error for something that was stored or answered and cannot be read.
 pub(super) fn undecodable(error: impl std::fmt::Display) -> RequestError {
     RequestError::Storage(error.to_string())

@@ -52,6 +52,7 @@ impl Collector for NodeMetrics {
             let gauge = ConstGauge::new(i64::try_from(value).unwrap_or(i64::MAX));
             gauge.encode(encoder.encode_descriptor(name, help, None, MetricType::Gauge)?)?;
         }
+        let slots = &parts.slots.statistics;
         let counters = [
             ("annulus_repair_comparisons", "Comparisons with other members begun", repair.comparisons),
             ("annulus_repair_failures", "Comparisons with other members that ended early", repair.failed),
@@ -68,6 +69,21 @@ impl Collector for NodeMetrics {
                 collector.failed,
             ),
             ("annulus_repair_bytes", "Bytes that comparisons brought here", repair.pulled.bytes),
+            (
+                "annulus_cross_slot_commits",
+                "Batches of transactions over several hash slots committed",
+                slots.commits.get(),
+            ),
+            (
+                "annulus_cross_slot_retries",
+                "Attempts of such batches that another hash slot blocked",
+                slots.retries.get(),
+            ),
+            (
+                "annulus_intents_resolved",
+                "Prepared writes resolved after an abort or a change of leader",
+                slots.resolved_intents.get(),
+            ),
         ];
         for (name, help, value) in counters {
             let counter = ConstCounter::new(value);

@@ -172,6 +172,18 @@ impl KeyValue for Coordinator {
         self.run_transaction(keys, transaction).await
     }
 
+    async fn read_atomically(
+        &self,
+        keys: Vec<Bytes>,
+        program: Bytes,
+        options: Consistency,
+    ) -> Result<Bytes, RequestError> {
+        match self.in_time(self.run_without_locks(&keys, &program)).await? {
+            Some(reply) => Ok(reply),
+            None => self.transact(keys, program, options).await,
+        }
+    }
+
     fn join_wait_queues(&self, awaited: &[Awaited], place: PlaceInLine) -> Option<BoxFuture<'static, ()>> {
         self.wait_for_turn(awaited, place)
     }

@@ -1,51 +1,57 @@
-//! Transactions on a hash slot: several keys of it, read and written in one step, at a quorum of their holders or not at all.
+//! Transactions: keys that are read and written atomically, at quorums of their replicas.
 //!
-//! One holder leads the slot: the first of the partition's list that can be reached, so that holders do not get in each other's
-//! way. Others hand their transactions to it, and when it is away the next one takes over. What waits for the slot is carried out
-//! together, as a [batch]: one transaction after the other in memory, and what they write is decided as one. The [leader] asks the
-//! other [holders] for that, and what it leaves [undecided] is decided by them. The protocol is `CASPaxos`, see `dynamo::transaction`.
+//! Each hash slot has a leader, the first reachable replica of its preference list. Other nodes forward their transactions to it, and the next
+//! replica takes over when it is down. Transactions wait in a [queue] and execute as a [batch]: one after the other in memory, with all their
+//! writes decided together. The [leader] asks the other [holders] for that, and they recover what it leaves [undecided]. The protocol is
+//! `CASPaxos`: see `dynamo::transaction`.
 //!
-//! Clients are answered once a quorum has accepted the batch. They do not wait until the merged objects are durable: a holder that accepts a
+//! A batch that needs keys of other slots [locks](lock) them, and commits in two phases: its own slot is the [home] slot, and the leader of
+//! each other one is a [participant]. A leader that takes over meanwhile asks the home slot for the [outcome].
+//!
+//! Clients are answered once a quorum has accepted the batch. They do not wait until the merged objects are durable: a replica that accepts a
 //! batch has synced it, in the record of the slot (`replica/transaction.rs`).
 
 mod batch;
 mod copies;
 mod holders;
+mod home;
 mod leader;
+mod lock;
+mod outcome;
+mod participant;
+mod queue;
+mod read_only;
 mod undecided;
 
+pub(super) use undecided::CONCLUDED_AT_ONCE;
 pub use undecided::recover_pending_transactions;
 
-use super::attempt::{AttemptError, BallotError, RETRY_PAUSE};
+use super::attempt::AttemptError;
 use super::forward::unreachable;
 use super::timestamps::{DatingFields, Timestamps};
 use super::{Consistency, Coordinator, RequestError};
 use crate::fault_injection;
-use crate::replica::{Standing, slot_token};
+use crate::replica::{ReplicaError, Standing, slot_token};
 use crate::ring_state::Installed;
 use annulus_proto::uuid_bytes;
 use annulus_proto::v1::{Transact, Wait, request::Operation};
 use annulus_redis::store::{HELD_BYTES_MAX, held_too_much};
-use batch::{Batch, Reply, SHARED_BYTES_MAX};
 use bytes::Bytes;
 use dynamo::dating::Dating;
 use dynamo::object::Change;
 use dynamo::preference::MemberIndex;
 use dynamo::token::{SLOTS, slot};
-use leader::Leadership;
-use parking_lot::Mutex;
-use std::collections::{HashSet, VecDeque};
+use outcome::Outcomes;
+use participant::Participants;
+use prometheus_client::metrics::counter::Counter;
+use queue::Slot;
 use std::fmt::Display;
 use std::time::Duration;
-use tokio::sync::oneshot;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
-/// Most keys that a program touches.
+/// Maximum number of keys of a transaction.
 const KEYS_MAX: usize = 100_000;
-/// Most transactions that wait for a slot, and most of them that share a batch.
-const WAITING_MAX: usize = 10_000;
-const SHARED_MAX: usize = 1000;
-/// Longest pause before a leader tries again that was overtaken by another, for the first time; then twice as long.
+/// The longest first pause of a leader that another one has overtaken. It doubles with each further time.
 const BACKOFF: Duration = Duration::from_millis(8);
 const BACKOFF_DOUBLINGS_MAX: u32 = 5;
 
@@ -70,54 +76,59 @@ pub(super) enum Body {
     Change(Box<Change>),
 }
 
-/// A transaction that waits for its result.
-struct QueuedTransaction {
-    keys: Vec<Bytes>,
-    /// How much they hold.
-    held_bytes: usize,
-    transaction: Transaction,
-    reply_tx: oneshot::Sender<Reply>,
+/// All hash slots, as this node leads them.
+pub struct Slots {
+    all: Vec<Slot>,
+    participants: Participants,
+    outcomes: Outcomes,
+    pub(super) statistics: Statistics,
 }
 
-/// All hash slots, as this node leads them.
-pub struct Slots(Vec<Slot>);
-
+/// Counts of batches over several slots.
 #[derive(Default)]
-struct Slot {
-    waiting: Mutex<VecDeque<QueuedTransaction>>,
-    /// Locked while a batch runs.
-    leadership: tokio::sync::Mutex<Leadership>,
+pub(super) struct Statistics {
+    /// Batches that this node has committed for their home slots.
+    pub(super) commits: Counter,
+    /// Attempts that were blocked by another slot.
+    pub(super) retries: Counter,
+    /// Intents that this node has resolved while it took over.
+    pub(super) resolved_intents: Counter,
 }
 
 impl Default for Slots {
     fn default() -> Self {
-        Self((0..SLOTS).map(|_| Slot::default()).collect())
-    }
-}
-
-impl Slot {
-    /// The transactions that share the next batch. Those of clients that have given up are left out.
-    fn take_batch(&self) -> Vec<QueuedTransaction> {
-        let mut waiting = self.waiting.lock();
-        let (mut bytes, mut seen) = (0, HashSet::new());
-        let shared = waiting.iter().take(SHARED_MAX).take_while(|request| {
-            let has_room = bytes <= SHARED_BYTES_MAX;
-            // Many that are about the same keys hold them once.
-            let new = request.keys.iter().filter(|&key| seen.insert(key)).count();
-            bytes += if new > 0 { request.held_bytes } else { 0 };
-            has_room
-        });
-        let count = shared.count();
-        waiting.drain(..count).filter(|request| !request.reply_tx.is_closed()).collect()
+        Self {
+            all: (0..SLOTS).map(|_| Slot::default()).collect(),
+            participants: Participants::default(),
+            outcomes: Outcomes::default(),
+            statistics: Statistics::default(),
+        }
     }
 }
 
 impl Coordinator {
     fn slot(&self, slot: u16) -> &Slot {
-        &self.parts.slots.0[usize::from(slot)]
+        &self.parts.slots.all[usize::from(slot)]
     }
 
-    /// Carries a transaction out here, or has the holder do it that leads its slot.
+    fn is_me(&self, member: MemberIndex) -> bool {
+        self.parts.ring.look(|installed| installed.me == Some(member)).unwrap_or(false)
+    }
+
+    /// The first replica of a slot that is up, or else one that is about to reconnect.
+    fn leader_of(&self, slot: u16) -> Result<MemberIndex, RequestError> {
+        let installed = self.installed()?;
+        let peer = |member: &MemberIndex| self.parts.peers.by_index(*member);
+        let is_up = |member: &&MemberIndex| {
+            installed.me == Some(**member) || peer(member).is_some_and(|peer| peer.is_up())
+        };
+        let is_expected = |member: &&MemberIndex| peer(member).is_some_and(|peer| peer.is_expected());
+        let holders = preference_list(&installed, slot);
+        let leader = holders.iter().find(is_up).or_else(|| holders.iter().find(is_expected));
+        leader.copied().ok_or_else(|| unreachable(&installed, holders))
+    }
+
+    /// Executes a transaction at the leader of its home slot, that of the first key.
     pub(super) async fn run_transaction(
         &self,
         keys: Vec<Bytes>,
@@ -138,15 +149,8 @@ impl Coordinator {
         repeatable: Option<&Timestamps>,
     ) -> Result<Bytes, AttemptError> {
         let installed = self.installed()?;
-        let here = |member: &MemberIndex| installed.me == Some(*member);
-        let peer = |member: &MemberIndex| self.parts.peers.by_index(*member);
-        let is_up = |member: &&MemberIndex| here(member) || peer(member).is_some_and(|peer| peer.is_up());
-        let is_expected = |member: &&MemberIndex| peer(member).is_some_and(|peer| peer.is_expected());
-        let holders = preference_list(&installed, slot(&keys[0]));
-        let Some(leader) = holders.iter().find(is_up).or_else(|| holders.iter().find(is_expected)) else {
-            return Err(unreachable(&installed, holders).into());
-        };
-        if here(leader) {
+        let leader = self.leader_of(slot(&keys[0]))?;
+        if installed.me == Some(leader) {
             let mut transaction = transaction.clone();
             if let Some(timestamps) = repeatable {
                 transaction.dating = timestamps.send(&self.parts.replica, &self.parts.limits);
@@ -159,30 +163,33 @@ impl Coordinator {
         }
         let again = Timestamps::received(Dating::default());
         let repeatable = repeatable.or(fault_injection::is("increment-sent-again").then_some(&again));
-        let (leader, request) = (std::slice::from_ref(leader), transaction.to_message(keys));
-        let done = self.forward(&installed, leader, &keys[0], &request, repeatable).await?;
+        let done =
+            self.forward(&installed, &[leader], &keys[0], &transaction.to_message(keys), repeatable).await?;
         // If it was lost before it was sent the request, another holder leads.
         done.map(|done| done.outcome).ok_or(AttemptError::Retry)
     }
 
     fn check_transaction(&self, keys: &[Bytes]) -> Result<(), RequestError> {
-        let first =
-            keys.first().ok_or_else(|| RequestError::Invalid(String::from("a transaction needs a key")))?;
-        let first_slot = slot(first);
-        if keys.len() > KEYS_MAX || keys.iter().any(|key| slot(key) != first_slot) {
-            return Err(RequestError::Invalid(String::from("the keys of a transaction are few and of one slot")));
+        if keys.is_empty() || keys.len() > KEYS_MAX {
+            return Err(RequestError::Invalid(format!("a transaction must have 1 to {KEYS_MAX} keys")));
         }
         keys.iter().try_for_each(|key| self.check_key(key))
     }
 
-    /// Checks the keys of a transaction, and tells how many bytes they hold here.
-    fn check_held(&self, keys: &[Bytes]) -> Result<usize, RequestError> {
+    /// Checks the keys of a transaction, and returns the size of those in its home slot.
+    fn check_held(&self, home: u16, keys: &[Bytes]) -> Result<usize, RequestError> {
         self.check_transaction(keys)?;
+        let bytes = self.stored_bytes(keys.iter().filter(|key| slot(key) == home))?;
+        if bytes > HELD_BYTES_MAX { Err(held_too_much()) } else { Ok(bytes) }
+    }
+
+    /// The size of this node's copies of some keys. It stops counting above [`HELD_BYTES_MAX`].
+    fn stored_bytes<'k>(&self, keys: impl Iterator<Item = &'k Bytes>) -> Result<usize, ReplicaError> {
         let mut bytes = 0;
         for key in keys {
             bytes += self.parts.replica.own_copy(key)?.item.object.len();
             if bytes > HELD_BYTES_MAX {
-                return Err(held_too_much());
+                break;
             }
         }
         Ok(bytes)
@@ -199,7 +206,7 @@ impl Coordinator {
         holders.find(|&member| self.parts.peers.by_index(member).is_some_and(|peer| peer.is_up()))
     }
 
-    /// Carries a transaction out as the leader of its slot, or has another holder [stand in](Coordinator::stand_in).
+    /// Executes a transaction as the leader of its home slot, or has another replica [stand in](Coordinator::stand_in).
     pub(super) async fn transact_as_leader(
         &self,
         installed: &Installed,
@@ -211,98 +218,6 @@ impl Coordinator {
             return done.map(|done| done.outcome).ok_or(AttemptError::Retry);
         }
         self.transact_here(keys, transaction).await
-    }
-
-    /// Queues a transaction for the next batch of its slot, and waits for its reply.
-    async fn transact_here(&self, mut keys: Vec<Bytes>, transaction: Transaction) -> Result<Bytes, AttemptError> {
-        keys.sort_unstable();
-        keys.dedup();
-        self.parts.replica.prefetch(&keys).await;
-        let lines = &self.parts.replica.lines;
-        if let Some(standing) = transaction.standing {
-            lines.let_others_go_first(&keys, standing, || self.parts.replica.now_ms()).await;
-        }
-        let (held_bytes, slot) = (self.check_held(&keys)?, slot(&keys[0]));
-        let (reply_tx, reply) = oneshot::channel();
-        // Until this ends, tombstones and notes stay here. If the ballot is lost, they tell whether the transaction took place.
-        let operation = self.parts.replica.begin_operation();
-        {
-            let mut waiting = self.slot(slot).waiting.lock();
-            if waiting.len() >= WAITING_MAX {
-                return Err(RequestError::Overloaded("too many transactions wait for the hash slot").into());
-            }
-            if let Some(standing) = transaction.standing {
-                lines.come(&keys, standing);
-            }
-            waiting.push_back(QueuedTransaction { keys, held_bytes, transaction, reply_tx });
-        }
-        // A task of its own, which a client that gives up does not stop half way. One for each transaction: those that begin after
-        // theirs was carried out with others find nothing to do.
-        let (coordinator, operation) = (self.clone(), operation);
-        tokio::spawn(async move {
-            coordinator.lead(slot).await;
-            drop(operation);
-        });
-        reply.await.unwrap_or_else(|_| Err(uncertain("this node is ending").into()))
-    }
-
-    /// Runs one batch of the transactions that wait for a slot, and answers them. A ballot that is lost is followed by a higher one, until
-    /// the time of the batch is up.
-    async fn lead(&self, slot: u16) {
-        let mut leadership = self.slot(slot).leadership.lock().await;
-        let requests = self.slot(slot).take_batch();
-        if requests.is_empty() {
-            return;
-        }
-        let mut batch = Batch::new(requests, Instant::now() + self.parts.limits.request_timeout);
-        let mut overtaken = 0;
-        let error = loop {
-            let resolves_proposal = batch.proposed.is_some() && !fault_injection::is("moved-batch-forgotten");
-            let placement = match self.slot_placement(slot, resolves_proposal) {
-                Ok(Some(placement)) => placement,
-                Ok(None) => break AttemptError::Retry,
-                Err(error) => break error.into(),
-            };
-            let error = match self.run_batch(&placement, &mut leadership, &mut batch).await {
-                Ok(replies) => return self.answer(slot, batch, replies),
-                Err(error) => error,
-            };
-            let is_late = Instant::now() >= batch.until;
-            match error {
-                BallotError::Failed(error @ AttemptError::Request(_))
-                    if is_late || !batch.may_be_found_decided() =>
-                {
-                    break error;
-                }
-                BallotError::DiskFull { why, .. } => break RequestError::DiskFull(why).into(),
-                _ if is_late => break unavailable("time ran out").into(),
-                BallotError::Failed(AttemptError::Retry) => {}
-                BallotError::Failed(AttemptError::RingChanged(epoch)) => _ = self.parts.ring.reached(epoch).await,
-                BallotError::Failed(_) => tokio::time::sleep(RETRY_PAUSE * 10).await,
-                BallotError::Differs => batch.reads_first = true,
-                BallotError::Overtaken => {
-                    overtaken += 1;
-                    pause_after(overtaken).await;
-                }
-            }
-        };
-        let error = match error {
-            AttemptError::Request(error) if batch.proposed.is_some() => uncertain(error).into(),
-            error => error,
-        };
-        for QueuedTransaction { reply_tx, .. } in batch.requests {
-            let _ = reply_tx.send(Err(error.clone()));
-        }
-    }
-
-    /// Answers the transactions that have run; others, if there are any left, go first next time.
-    fn answer(&self, slot: u16, batch: Batch, replies: Vec<Reply>) {
-        let mut requests = batch.requests.into_iter();
-        for (reply, QueuedTransaction { reply_tx, .. }) in replies.into_iter().zip(&mut requests) {
-            let _ = reply_tx.send(reply);
-        }
-        let mut waiting = self.slot(slot).waiting.lock();
-        requests.rev().for_each(|left| waiting.push_front(left));
     }
 }
 

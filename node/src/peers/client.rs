@@ -170,7 +170,7 @@ impl Peer {
     }
 
     /// Whether it can be reached now. One that has had no reason to give a sign of life is given one.
-    pub(super) async fn answers(self: &Arc<Self>) -> bool {
+    pub(crate) async fn answers(self: &Arc<Self>) -> bool {
         if !self.is_up() || self.health.was_heard() {
             return self.is_up();
         }
@@ -279,6 +279,7 @@ fn request_bytes(request: &Request) -> usize {
             let keys: usize = transact.keys.iter().map(|key| key.len() + 16).sum();
             keys + transact.program.len() + bytes(&transact.change)
         }
+        Some(Operation::Attempt(attempt)) => prost::Message::encoded_len(attempt),
         Some(Operation::Ballot(ballot)) => ballot.message.len(),
         Some(Operation::Read(read)) => read.items.iter().map(|item| item.key.len() + 32).sum(),
         Some(Operation::GrantLease(asked)) => asked.slots.len() * 12,

@@ -148,7 +148,8 @@ impl Peers {
     }
 
     /// Whether this node is about to stop.
-    fn is_leaving(&self) -> bool {
+    /// Whether this node is about to stop, so that peers send it no more requests.
+    pub(crate) fn is_leaving(&self) -> bool {
         self.leaving.is_cancelled()
     }
 

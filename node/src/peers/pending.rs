@@ -15,7 +15,12 @@ pub type Answer = Result<reply::Result, PeerError>;
 pub(super) fn is_prompt(operation: &Operation) -> bool {
     !matches!(
         operation,
-        Operation::Coordinate(_) | Operation::Transact(_) | Operation::Conclude(_) | Operation::RevokeLeases(_)
+        Operation::Coordinate(_)
+            | Operation::Transact(_)
+            | Operation::Conclude(_)
+            | Operation::RevokeLeases(_)
+            | Operation::Attempt(_)
+            | Operation::Outcome(_)
     )
 }
 

@@ -2,6 +2,7 @@
 
 use super::{Replica, ReplicaError};
 use crate::storage::{Advice, Live, Purpose};
+use annulus_redis::store::is_commit_record;
 use dynamo::object::Object;
 use dynamo::ring::LEVEL_SHARDS;
 use dynamo::token::Token;
@@ -56,7 +57,10 @@ impl Replica {
     /// Whether items contain new live objects that together are no smaller than the objects which the items replace.
     fn adds_data(&self, items: &[Item]) -> Result<bool, ReplicaError> {
         let (mut added_bytes, mut replaced_bytes) = (0, 0);
-        for Item { key, object } in items.iter().filter(|item| !item.object.is_empty()) {
+        // A commit record is small, and deletions over several slots need it.
+        for Item { key, object } in
+            items.iter().filter(|item| !item.object.is_empty() && !is_commit_record(&item.key))
+        {
             let current = self.own_copy(key)?.item.object;
             if current != *object {
                 replaced_bytes += current.len();

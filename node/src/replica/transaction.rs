@@ -10,7 +10,9 @@ use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::{CodecError, Object};
 use dynamo::token::{SLOTS, Token, slot, slot_tokens};
-use dynamo::transaction::{Answer, BallotNumber, BatchId, Item, Message, OwnCopy, Proposal, Record, Rejection};
+use dynamo::transaction::{
+    Answer, BallotNumber, BatchId, Condition, Item, Message, OwnCopy, Proposal, Record, Rejection,
+};
 use futures::future::try_join_all;
 use std::convert::Infallible;
 use std::ops::{ControlFlow, RangeInclusive};
@@ -202,7 +204,7 @@ impl Replica {
     /// [`ReplicaError`]; nothing was changed.
     pub async fn apply(&self, slot: u16, id: BatchId, mut items: Vec<Item>) -> Result<(), ReplicaError> {
         // What was accepted here in time needs no more room.
-        if !self.committer().has_room() && self.records.look(slot, Record::undecided)? == Some(id) {
+        if !self.committer().has_room() && self.undecided_batch(slot)? == Some(id) {
             items.clear();
         }
         let (purpose, bytes) = (self.purpose_of_items(&items)?, items.iter().map(bytes_of).sum());
@@ -309,12 +311,29 @@ impl Replica {
         self.records.look(slot, |record| record.is_decided_since(placement_epoch))
     }
 
+    /// The undecided batch of a slot, if there is one here.
+    ///
+    /// # Errors
+    /// When the engine cannot be read.
+    pub fn undecided_batch(&self, slot: u16) -> Result<Option<BatchId>, ReplicaError> {
+        self.records.look(slot, Record::undecided)
+    }
+
+    /// The conditions of all undecided intents here.
+    ///
+    /// # Errors
+    /// When the engine cannot be read.
+    pub fn intents(&self) -> Result<Vec<Condition>, ReplicaError> {
+        let marked = (0..SLOTS).filter(|&slot| self.records.may_be_undecided(slot));
+        marked.filter_map(|slot| self.records.look(slot, Record::condition).transpose()).collect()
+    }
+
     /// Slots with a batch here of which it is not known whether it was decided.
     #[must_use]
     pub fn undecided(&self) -> Vec<(u16, BatchId)> {
         let marked = (0..SLOTS).filter(|&slot| self.records.may_be_undecided(slot));
         let batch = |slot| {
-            let batch = self.records.look(slot, Record::undecided).ok()?;
+            let batch = self.undecided_batch(slot).ok()?;
             if batch.is_none() {
                 // Marked after a failed commit.
                 let _ = self.records.unmark_if_decided(slot);
@@ -376,9 +395,8 @@ impl Replica {
         loop {
             let failed_commits = self.after_failures().await;
             let undecided = slots.clone().filter(|&slot| self.records.may_be_undecided(slot));
-            let decided = undecided.map(|slot| {
-                self.wait_while_undecided(slot, until, move || self.records.look(slot, Record::undecided))
-            });
+            let decided =
+                undecided.map(|slot| self.wait_while_undecided(slot, until, move || self.undecided_batch(slot)));
             try_join_all(decided).await?;
             self.committer().barrier().await?;
             // Else what was merged may have been taken back.

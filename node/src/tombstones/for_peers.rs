@@ -9,6 +9,7 @@ use crate::storage::EngineError;
 use crate::sync::addressed;
 use annulus_proto::v1::collect_request::Stage;
 use annulus_proto::v1::{CollectReply, CollectRequest, DeadObject, Read, request::Operation};
+use annulus_redis::store::is_commit_record;
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::{Context, Object};
@@ -97,7 +98,7 @@ fn is_so(installed: &Installed, replica: &Replica, object: &DeadObject) -> Resul
         (Ok(Some(written)), Some(notes)) => !has_replaced(&written, notes),
         _ => true,
     };
-    if may_come_back {
+    if may_come_back || is_named_by_intent(replica, object) {
         return Ok(false);
     }
     let here = replica.stored(&storage_key)?;
@@ -109,6 +110,13 @@ fn is_so(installed: &Installed, replica: &Replica, object: &DeadObject) -> Resul
         (Some(here), Some(notes)) => holder && has_replaced(&here, notes),
         (None, _) => !holder,
     })
+}
+
+/// Whether these are notes of a commit record that an intent here may still need: without them, its transaction would appear aborted.
+fn is_named_by_intent(replica: &Replica, object: &DeadObject) -> bool {
+    let Some(notes) = object.notes.as_ref().filter(|_| is_commit_record(&object.key)) else { return false };
+    let (Ok(notes), Ok(intents)) = (Context::decode(notes), replica.intents()) else { return true };
+    intents.iter().any(|intent| notes.get(intent.ballot.actor) > 0) && !fault_injection::is("forgotten-early")
 }
 
 /// Whether nothing is left here of the events of a context, and nothing can come back: a holder that has seen them takes no copy for news.

@@ -2,7 +2,7 @@
 
 use super::cluster::{Cluster, until};
 use annulus_node::config::Limits;
-use dynamo::ring::{Quorums, RingView};
+use dynamo::ring::{LEVEL_NEWEST, Quorums, RingView};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
@@ -32,9 +32,13 @@ async fn started() -> Cluster {
 
 /// Three nodes that serve, n = 3, r = w = 2.
 pub async fn started_with(limits: Limits) -> Cluster {
+    started_at_level(limits, LEVEL_NEWEST).await
+}
+
+pub async fn started_at_level(limits: Limits, level: u32) -> Cluster {
     let mut cluster = Cluster::new(NODES, 16);
     let mut ring = cluster.view.ring().clone();
-    ring.quorums = Quorums { n: 3, r: 2, w: 2, sloppy: true };
+    (ring.quorums, ring.level) = (Quorums { n: 3, r: 2, w: 2, sloppy: true }, level);
     cluster.view = RingView::new(ring).unwrap();
     for node in 0..NODES {
         cluster.start(node, limits.clone()).await;

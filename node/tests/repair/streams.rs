@@ -86,6 +86,7 @@ async fn requests_that_wait_for_others_do_not_hold_up_those_behind_them() {
         items: vec![Item { key: key.clone(), object }],
         previous: None,
         before: Vec::new(),
+        condition: None,
     };
     let accept = Ballot { slot: slot(&key).into(), message: Message::Accept(proposal).encode(), now: 0 };
     stream.send(frame(1, Operation::Ballot(accept))).await;

@@ -1,10 +1,10 @@
-//! Moves between hash slots: what a node that has ended has left of one, and what is kept of them for a backup.
+//! Moves between hash slots below data level 5: what a node that has ended has left of one, and what is kept of them for a backup.
 
 use super::cluster::{Cluster, until};
 use crate::front::memory::{Memory, patient, serve};
 use annulus_node::config::Limits;
 use annulus_redis::Backups;
-use dynamo::ring::{LEVEL_NEWEST, Quorums, Ring, RingView};
+use dynamo::ring::{LEVEL_NOTES, Quorums, Ring, RingView};
 use dynamo::token::slot;
 use redis::AsyncCommands;
 use std::sync::atomic::Ordering;
@@ -14,7 +14,7 @@ use std::time::Duration;
 async fn what_was_taken_arrives_though_its_node_has_ended() {
     const NODES: usize = 3;
     // A node that could write to one of both slots only.
-    let ended = serve(Memory::new(Limits::default())).await;
+    let ended = serve(Memory::of_level(Limits::default(), LEVEL_NOTES)).await;
     let mut client = patient(&redis::Client::open(format!("redis://{}", ended.address)).unwrap()).await;
     let elements: Vec<u32> = (0..5000).collect();
     client.rpush::<_, _, ()>("from", &elements).await.unwrap();
@@ -52,7 +52,7 @@ async fn pages_count_among_what_is_kept_for_a_backup() {
     Backups::begin(&before).await.unwrap();
     let under_way = before.keys().remove(0);
     let mut cluster = Cluster::new(1, 16);
-    cluster.view = RingView::new(Ring { level: LEVEL_NEWEST, ..cluster.view.ring().clone() }).unwrap();
+    cluster.view = RingView::new(Ring { level: LEVEL_NOTES, ..cluster.view.ring().clone() }).unwrap();
     cluster.plant(0, [(under_way.clone(), before.object(&under_way).encode())]);
     let collect_pause = Duration::from_millis(200);
     cluster.start(0, Limits { disk_reserve_bytes: 0, collect_pause, ..Limits::default() }).await;

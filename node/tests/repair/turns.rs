@@ -1,9 +1,10 @@
-//! Programs over the same hash slots at once, at all nodes: they take turns, and none fails.
+//! Concurrent scripts over the same hash slots, at all nodes: none fails, with locks or, below data level 5, with turns.
 
 use super::cluster::Cluster;
-use super::exact::started_with;
+use super::exact::started_at_level;
 use crate::front::memory::patient;
 use annulus_node::config::Limits;
+use dynamo::ring::{LEVEL_ATOMIC, LEVEL_NOTES};
 use redis::aio::MultiplexedConnection;
 use redis::{FromRedisValue, RedisError, cmd, pipe};
 use std::collections::BTreeMap;
@@ -61,7 +62,12 @@ async fn work(client: &mut MultiplexedConnection, number: usize) -> Result<(), R
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn scripts_over_the_same_slots_all_take_place() {
-    let mut cluster = started_with(Limits { disk_reserve_bytes: 0, ..Limits::default() }).await;
+    for level in [LEVEL_NOTES, LEVEL_ATOMIC] {
+        run_queue(started_at_level(Limits { disk_reserve_bytes: 0, ..Limits::default() }, level).await).await;
+    }
+}
+
+async fn run_queue(mut cluster: Cluster) {
     let (began, mut working) = (Instant::now(), Vec::new());
     for number in 0..CLIENTS {
         let mut client = connect(&cluster, number % NODES).await;

@@ -387,9 +387,13 @@ fn arguments(cluster: &KeyValueCluster) -> Vec<String> {
     if client_tls(cluster) == ClientTls::Required {
         arguments.push("--require-client-tls".to_owned());
     }
-    let redis = cluster.spec.redis.as_ref();
-    if redis.is_some_and(|redis| redis.cross_slot_transactions == CrossSlotTransactions::Refuse) {
-        arguments.extend(["--cross-slot-transactions".to_owned(), "refuse".to_owned()]);
+    if let Some(setting) = cluster.spec.redis.as_ref().and_then(|redis| redis.cross_slot_transactions) {
+        let value = match setting {
+            CrossSlotTransactions::Atomic => "atomic",
+            CrossSlotTransactions::Batch => "batch",
+            CrossSlotTransactions::Refuse => "refuse",
+        };
+        arguments.extend(["--cross-slot-transactions", value].map(str::to_owned));
     }
     if cluster.spec.consistency.as_ref().is_some_and(|consistency| consistency.read_leases == Some(false)) {
         arguments.push("--no-read-leases".to_owned());

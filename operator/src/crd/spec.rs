@@ -339,17 +339,19 @@ pub enum ClientTls {
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct Redis {
-    /// What `EXEC`, scripts and commands such as `RENAME` do with keys of several hash slots, which cannot be changed in one
-    /// step: `Batch` changes them slot by slot, `Refuse` answers `CROSSSLOT` as Redis Cluster does.
-    #[serde(default)]
-    pub cross_slot_transactions: CrossSlotTransactions,
+    /// How `EXEC` treats keys of several hash slots. `Atomic` needs data level 5. `Batch` executes slot by slot, and at level 5 atomically
+    /// after `WATCH`. `Refuse` answers `CROSSSLOT` as Redis Cluster does, also to scripts and commands such as `RENAME`. Default: `Atomic` if
+    /// the cluster was created at level 5, otherwise `Batch`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cross_slot_transactions: Option<CrossSlotTransactions>,
 }
 
-/// What becomes of transactions on keys of several hash slots.
-#[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, Default, PartialEq, Eq)]
+/// How transactions on keys of several hash slots execute.
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CrossSlotTransactions {
-    /// They are carried out slot by slot.
-    #[default]
+    /// They are atomic.
+    Atomic,
+    /// They execute slot by slot.
     Batch,
     /// They are refused.
     Refuse,

@@ -40,6 +40,9 @@ pub struct KeyValueClusterStatus {
     /// The ring that is published.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ring: Option<RingStatus>,
+    /// The data level in force.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub data_level: Option<i32>,
     /// The rebalance under way.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rebalance: Option<RebalanceStatus>,

@@ -181,6 +181,30 @@ fn only_new_clusters_are_too_small() {
     }
 }
 
+#[test]
+fn atomic_transactions_need_their_data_level_and_only_a_set_value_reaches_the_nodes() {
+    let with = |fields: &str| PLAIN.replace("  storage:", &format!("{fields}\n  storage:"));
+    let flag = |fields: &str| {
+        let arguments = node(&built(&with(fields))).args.unwrap();
+        arguments.into_iter().skip_while(|argument| argument != "--cross-slot-transactions").nth(1)
+    };
+    assert_eq!(flag("  redis: {}"), None);
+    assert_eq!(flag("  redis: {crossSlotTransactions: Batch}").as_deref(), Some("batch"));
+    assert_eq!(flag("  redis: {crossSlotTransactions: Atomic}").as_deref(), Some("atomic"));
+    for (in_spec, in_force, refused) in [
+        (None, None, None),
+        (None, Some(5), None),
+        (Some(5), Some(4), None),
+        (Some(4), None, Some(4)),
+        (None, Some(3), Some(3)),
+    ] {
+        let mut cluster = cluster(&with("  redis: {crossSlotTransactions: Atomic}"));
+        cluster.spec.data_level = in_spec;
+        cluster.status = Some(KeyValueClusterStatus { data_level: in_force, ..KeyValueClusterStatus::default() });
+        assert_eq!(validate(&cluster, Some("node")).err(), refused.map(Invalid::AtomicBelowLevel));
+    }
+}
+
 /// What users of Kubernetes expect to say of pods, and clients outside of it of a Service.
 #[test]
 fn pods_and_the_service_are_as_the_spec_says() {

@@ -37,6 +37,8 @@ pub struct FrontMetrics {
     grpc: Vec<Operation>,
     /// Commands that were refused before they ran: unknown, unsupported, wrong number of arguments, too large.
     pub refused: AtomicU64,
+    /// `EXEC`s that executed slot by slot although the setting is `Atomic`.
+    pub non_atomic_execs: AtomicU64,
     /// RESP connections open.
     pub connections: AtomicI64,
     /// RESP connections accepted since the start.
@@ -84,6 +86,7 @@ impl FrontMetrics {
             resp,
             grpc,
             refused: AtomicU64::new(0),
+            non_atomic_execs: AtomicU64::new(0),
             connections: AtomicI64::new(0),
             accepted: AtomicU64::new(0),
             turned_away: AtomicU64::new(0),
@@ -225,6 +228,11 @@ impl Collector for FrontMetrics {
         }
         let counters = [
             ("annulus_resp_commands_refused", "RESP commands refused before they ran", &self.refused),
+            (
+                "annulus_resp_non_atomic_execs",
+                "EXECs that exceeded the limits of one transaction and executed slot by slot",
+                &self.non_atomic_execs,
+            ),
             ("annulus_resp_connections_accepted", "RESP connections accepted", &self.accepted),
             ("annulus_resp_connections_refused", "Connections over the limit, RESP and gRPC", &self.turned_away),
             ("annulus_logins_failed", "Logins with a wrong name or password", &self.audit.failed_logins),

@@ -40,9 +40,27 @@ const AT_ONCE_BYTES: usize = 4 << 20;
 
 /// `SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]`
 pub(crate) async fn scan(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let cursor = std::str::from_utf8(&arguments[1]).ok().and_then(|cursor| cursor.parse::<u64>().ok());
-    let cursor = cursor.filter(|&cursor| cursor < BLOCK_END).ok_or(CommandError::Cursor)?;
-    let options = ScanOptions::parse(&arguments[2..])?;
+    let cursor = parse_cursor(&arguments[1])?;
+    let (keys, next) = scan_page(store, cursor, &ScanOptions::parse(&arguments[2..])?).await?;
+    Ok(reply(keys, next))
+}
+
+pub(crate) fn parse_cursor(argument: &[u8]) -> Result<u64, CommandError> {
+    let cursor = std::str::from_utf8(argument).ok().and_then(|cursor| cursor.parse::<u64>().ok());
+    cursor.filter(|&cursor| cursor < BLOCK_END).ok_or(CommandError::Cursor)
+}
+
+/// The reply to a SCAN.
+pub(crate) fn reply(keys: Vec<Bytes>, next: u64) -> Reply {
+    Reply::Array(vec![Reply::Text(next.to_string()), Reply::Array(keys.into_iter().map(Reply::Bulk).collect())])
+}
+
+/// The keys of one SCAN, and the next cursor.
+pub(crate) async fn scan_page(
+    store: &Store<'_>,
+    cursor: u64,
+    options: &ScanOptions<'_>,
+) -> Result<(Vec<Bytes>, u64), CommandError> {
     let (view, database) = (store.ring().ok_or(RequestError::NoRing)?, Some(store.scope.database));
     let (mut found, mut looked_at) = (Vec::new(), 0);
     let (mut next, mut count) = (Some(cursor), options.count);
@@ -61,20 +79,19 @@ pub(crate) async fn scan(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply
         // Deleted keys and those that do not match do not count. Where there is nothing else, more is looked at in one go.
         count = if found_none { (count * 4).min(LOOKED_AT_MAX) } else { options.count - found.len() };
     }
-    let found = Reply::Array(found.into_iter().map(Reply::Bulk).collect());
-    Ok(Reply::Array(vec![Reply::Text(next.unwrap_or(0).to_string()), found]))
+    Ok((found, next.unwrap_or(0)))
 }
 
 /// `KEYS pattern`
 pub(crate) async fn keys(store: &Store<'_>, pattern: &Bytes) -> Result<Reply, CommandError> {
-    Ok(Reply::Array(matching(store, pattern).await?.into_iter().map(Reply::Bulk).collect()))
+    Ok(Reply::Array(matching(store, pattern, 0).await?.into_iter().map(Reply::Bulk).collect()))
 }
 
-/// All keys that match a pattern, refused when there are more than a connection may hold.
-pub(crate) async fn matching(store: &Store<'_>, pattern: &Bytes) -> Result<Vec<Bytes>, CommandError> {
+/// All keys from a cursor on that match a pattern, refused when there are more than a connection may hold.
+pub(crate) async fn matching(store: &Store<'_>, pattern: &Bytes, cursor: u64) -> Result<Vec<Bytes>, CommandError> {
     let (view, database) = (store.ring().ok_or(RequestError::NoRing)?, Some(store.scope.database));
     let bytes_max = store.limits().connection_reply_bytes_max;
-    let (mut found, mut bytes, mut block) = (Vec::new(), 0, Some(0));
+    let (mut found, mut bytes, mut block) = (Vec::new(), 0, Some(cursor));
     while let Some(from) = block {
         let page = walk(store.inner, database, &view, from, COUNT_MAX, PARTITIONS_MAX).await?;
         let keys = page.live_keys(store.user, Some(pattern), None);
@@ -152,7 +169,7 @@ pub(crate) async fn flush(
 pub(crate) struct ScanOptions<'a> {
     /// Which keys.
     pub(crate) pattern: Option<&'a Bytes>,
-    count: usize,
+    pub(crate) count: usize,
     /// Of which type, as TYPE tells it.
     pub(crate) kind: Option<&'a Bytes>,
 }

@@ -53,8 +53,8 @@ pub(crate) struct Found {
 
 /// Reads a key, named as it is stored, from a majority, as a transaction does.
 pub(crate) async fn read_strictly(store: &dyn KeyValue, key: &Bytes) -> Result<Object, RequestError> {
-    let majority = store.ring().map(|view| view.ring().quorums.n / 2 + 1);
-    store.get(key.clone(), Consistency { read: majority, strict: true, ..Consistency::default() }).await
+    let quorums = store.ring().map(|view| view.ring().quorums).unwrap_or_default();
+    store.get(key.clone(), Consistency::majority(quorums)).await
 }
 
 impl Deref for Store<'_> {

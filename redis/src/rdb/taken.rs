@@ -4,7 +4,7 @@
 
 use super::{Item, Value};
 use crate::database::Database;
-use crate::transaction::transfer::{Origin, Part, is_content, name_beside};
+use crate::transaction::legacy::transfer::{Origin, Part, is_content, name_beside};
 use bytes::Bytes;
 use dynamo::object::{Kind, Object};
 use std::collections::{BTreeMap, BTreeSet, HashMap};

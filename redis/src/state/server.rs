@@ -2,19 +2,22 @@
 
 use super::clients::Clients;
 use super::error_counts::ErrorCounts;
+use super::home_slots::HomeSlots;
 use super::slots::SlotsCache;
 use super::slow_log::SlowLog;
 use super::tracking::Forgotten;
 use crate::broker::{Broker, Delivery, FORGET, Message};
 use crate::clients::memory::Memory;
 use crate::clients::metrics::FrontMetrics;
+use crate::config::CrossSlotTransactions;
 use crate::protocol::reply::Reply;
 use crate::store::KeyValue;
-use crate::transaction::across_slots::AcrossSlots;
+use crate::transaction::legacy::across_slots::AcrossSlots;
 use crate::transaction::program::Runner;
 use crate::transaction::scripts::Scripts;
 use crate::users::acl::Acl;
 use bytes::Bytes;
+use dynamo::ring::LEVEL_ATOMIC;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use tokio::sync::Semaphore;
@@ -45,13 +48,37 @@ pub(crate) struct Server {
     pub(crate) memory: Arc<Memory>,
     /// Limits how many commands walk along the ring at once, as SCAN does: each reads much.
     pub(crate) walks: Semaphore,
-    /// What runs programs over several hash slots.
+    /// Chooses where transactions over several hash slots execute.
+    pub(crate) home_slots: HomeSlots,
+    /// Runs programs over several hash slots below data level 5.
     pub(crate) across_slots: Arc<AcrossSlots>,
     /// When the server started, in milliseconds since 1970.
     pub(crate) started_ms: u64,
 }
 
 impl Server {
+    /// The setting in force, by the flags of this node and its ring.
+    pub(crate) fn cross_slot_transactions(&self) -> CrossSlotTransactions {
+        let is_new = || self.store.ring().is_some_and(|view| view.ring().created_at_level >= Some(LEVEL_ATOMIC));
+        match self.store.limits().redis.cross_slot_transactions {
+            Some(CrossSlotTransactions::Refuse) => CrossSlotTransactions::Refuse,
+            _ if self.store.level() < LEVEL_ATOMIC => CrossSlotTransactions::Batch,
+            Some(setting) => setting,
+            None if is_new() => CrossSlotTransactions::Atomic,
+            None => CrossSlotTransactions::Batch,
+        }
+    }
+
+    /// Whether transactions over several hash slots are refused.
+    pub(crate) fn refuses_cross_slot(&self) -> bool {
+        self.store.limits().redis.cross_slot_transactions == Some(CrossSlotTransactions::Refuse)
+    }
+
+    /// Whether one program may touch any keys, as one transaction.
+    pub(crate) fn is_atomic_across_slots(&self) -> bool {
+        self.store.level() >= LEVEL_ATOMIC && !self.refuses_cross_slot()
+    }
+
     /// Ends the connections of users that are gone, disabled, or have another password or other rights. Looked for again and
     /// again, since a client may have logged in by what was true a moment ago.
     pub(crate) fn end_revoked(&self) {

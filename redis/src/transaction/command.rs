@@ -1,10 +1,11 @@
 //! One command of a program, or of a script within one, over the keys that were read.
 
+use super::messages::Listing;
 use super::snapshot_store::SnapshotStore;
 use crate::catalogue::events::events;
 use crate::catalogue::table::{Access, Id, Spec};
 use crate::commands::plain::{ping, time};
-use crate::commands::scan::ScanOptions;
+use crate::commands::scan::{self, ScanOptions};
 use crate::commands::store::{Scope, Store, parse_database};
 use crate::commands::{annulus, dispatch};
 use crate::protocol::error::CommandError;
@@ -39,16 +40,18 @@ pub(crate) fn carry_out(
             Ok(Reply::OK)
         }
         Id::Keys => {
-            Ok(Reply::Array(store.listed(scope.database, &arguments[1]).into_iter().map(Reply::Bulk).collect()))
+            let (keys, _) =
+                store.listed(scope.database, Listing { pattern: arguments[1].clone(), ..Listing::default() });
+            Ok(Reply::Array(keys.into_iter().map(Reply::Bulk).collect()))
         }
         Id::Scan => {
-            let ScanOptions { pattern, kind: None, .. } = ScanOptions::parse(&arguments[2..])? else {
+            let cursor = scan::parse_cursor(&arguments[1])?;
+            let ScanOptions { pattern, count, kind: None } = ScanOptions::parse(&arguments[2..])? else {
                 return Err(CommandError::Fixed("ERR SCAN with TYPE is not allowed from script"));
             };
-            let all = Bytes::from_static(b"*");
-            let keys = store.listed(scope.database, pattern.unwrap_or(&all)).into_iter().map(Reply::Bulk);
-            // All at once, as Redis does with small databases.
-            Ok(Reply::Array(vec![Reply::Word("0"), Reply::Array(keys.collect())]))
+            let (keys, next) =
+                store.scanned(scope.database, pattern.unwrap_or(&Bytes::from_static(b"*")), cursor, count);
+            Ok(scan::reply(keys, next))
         }
         // Its other subcommands are answered by the node that a client is connected to.
         Id::Annulus if !annulus::is_get(arguments) => Err(NOT_ALLOWED),

@@ -24,7 +24,7 @@ pub(crate) struct Program {
     /// What keys are to hold, before any command.
     #[prost(message, repeated, tag = "4")]
     pub(crate) placed: Vec<Placed>,
-    /// Whether it may touch keys of several slots: see `across_slots.rs`.
+    /// Whether it may ask for keys of any slot. Otherwise it ends when it needs another, and names that key in its answer.
     #[prost(bool, tag = "5")]
     pub(crate) several_slots: bool,
     /// What the user may do who has sent it, as a line of a file of users: scripts may do no more. Empty: everything.
@@ -52,6 +52,9 @@ pub(crate) struct Program {
     /// What the placed objects were made of. Nothing is carried out if any of that has been flushed.
     #[prost(message, repeated, tag = "13")]
     pub(crate) sources: Vec<Dated>,
+    /// Like `listings`, for those that are not [complete](Listing::is_complete). Earlier releases would take them for complete.
+    #[prost(message, repeated, tag = "14")]
+    pub(crate) partial_listings: Vec<Listing>,
 }
 
 /// A key, and when it was written.
@@ -65,7 +68,7 @@ pub(crate) struct Dated {
     pub(crate) written: u64,
 }
 
-/// What one command moves from a hash slot to another, and which step of that is to be taken: see `transfer.rs`.
+/// What one command moves from a hash slot to another, and which step of that is to be taken: see `legacy/transfer.rs`.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Transfer {
     /// Tells it from others.
@@ -103,7 +106,7 @@ pub(crate) enum Step {
     GiveBack = 2,
 }
 
-/// Keys that match a pattern, for KEYS in a script.
+/// Keys that match a pattern, for KEYS and SCAN in a script.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Listing {
     #[prost(bytes = "bytes", tag = "1")]
@@ -112,6 +115,15 @@ pub(crate) struct Listing {
     pub(crate) database: u32,
     #[prost(bytes = "bytes", repeated, tag = "3")]
     pub(crate) keys: Vec<Bytes>,
+    /// Where it begins.
+    #[prost(uint64, tag = "4")]
+    pub(crate) cursor: u64,
+    /// The `COUNT` of a SCAN; zero: all keys from the cursor on.
+    #[prost(uint64, tag = "5")]
+    pub(crate) count: u64,
+    /// The cursor of the keys after it; zero: there are none.
+    #[prost(uint64, tag = "6")]
+    pub(crate) next: u64,
 }
 
 /// What a key is to hold.
@@ -188,6 +200,13 @@ pub(crate) struct Published {
     pub(crate) payload: Bytes,
     #[prost(bool, tag = "3")]
     pub(crate) sharded: bool,
+}
+
+impl Listing {
+    /// Whether it has all keys that match.
+    pub(crate) fn is_complete(&self) -> bool {
+        self.cursor == 0 && self.count == 0
+    }
 }
 
 impl Dated {

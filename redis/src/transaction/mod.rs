@@ -1,9 +1,8 @@
-//! What is carried out in one step: programs of commands, and scripts, over the keys that were read.
+//! What a transaction executes: programs of commands, and scripts, over the keys that were read.
 
-pub(crate) mod across_slots;
-pub(crate) mod backups;
 pub(crate) mod command;
 pub(crate) mod functions;
+pub(crate) mod legacy;
 mod libraries;
 pub(crate) mod messages;
 pub(crate) mod program;
@@ -11,4 +10,3 @@ pub(crate) mod script;
 pub(crate) mod scripts;
 pub(crate) mod snapshot_store;
 pub(crate) mod sweep;
-pub(crate) mod transfer;

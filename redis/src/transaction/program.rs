@@ -4,10 +4,11 @@
 //! taken place.
 
 use super::command::{block_on, carry_out, found};
+use super::legacy::transfer;
 use super::messages::{Answer, Command, Dated, Placed, Program, Watched};
 use super::script;
 use super::snapshot_store::{ProgramEffects, SnapshotStore};
-use super::{sweep, transfer};
+use super::sweep;
 use crate::catalogue::table::Id;
 use crate::commands::several_keys;
 use crate::commands::store::{Found, Scope, Store};

@@ -60,6 +60,8 @@ struct State {
     by: By,
     /// Keys by pattern.
     listings: Vec<Listing>,
+    /// Whether it has executed a SCAN.
+    has_scanned: bool,
     /// Hash slot of all keys; `None`: there are none yet, or there may be several.
     slot: Option<u16>,
     several_slots: bool,
@@ -104,7 +106,8 @@ impl SnapshotStore {
             tells_events: program.tells_events,
             told: Vec::new(),
             event_bytes: 0,
-            listings: program.listings.clone(),
+            listings: [&program.partial_listings[..], &program.listings[..]].concat(),
+            has_scanned: false,
             written: BTreeSet::new(),
             order: Vec::new(),
             written_bytes: 0,
@@ -194,12 +197,36 @@ impl SnapshotStore {
         ProgramEffects { writes, ..take(&mut state.effects) }
     }
 
-    /// Keys that match a pattern, as they were when the transaction asked for them first.
-    pub(crate) fn listed(&self, scope: Database, pattern: &Bytes) -> Vec<Bytes> {
+    /// The keys for a SCAN, and the next cursor. Each listing executes the program again, so only the first SCAN heeds its `COUNT`: a script
+    /// that sends another is taken to walk over all keys.
+    pub(crate) fn scanned(
+        &self,
+        scope: Database,
+        pattern: &Bytes,
+        cursor: u64,
+        count: usize,
+    ) -> (Vec<Bytes>, u64) {
+        let is_first = !std::mem::replace(&mut self.0.state.lock().has_scanned, true);
+        self.listed(
+            scope,
+            Listing {
+                pattern: pattern.clone(),
+                cursor,
+                count: if is_first { count as u64 } else { 0 },
+                ..Listing::default()
+            },
+        )
+    }
+
+    /// The keys of a listing as they were when the transaction first asked for it, and the next cursor.
+    pub(crate) fn listed(&self, scope: Database, wanted: Listing) -> (Vec<Bytes>, u64) {
         let mut state = self.0.state.lock();
-        let database = scope.number().into();
-        let known =
-            state.listings.iter().find(|listing| listing.database == database && listing.pattern == *pattern);
+        let wanted = Listing { database: scope.number().into(), ..wanted };
+        // Earlier releases answer each request with a complete listing.
+        let known = state.listings.iter().find(|known| {
+            (known.database, &known.pattern) == (wanted.database, &wanted.pattern)
+                && (known.is_complete() || (known.cursor, known.count) == (wanted.cursor, wanted.count))
+        });
         if let Some(known) = known {
             // Without those that it has deleted since.
             let is_there = |key: &&Bytes| {
@@ -207,13 +234,13 @@ impl SnapshotStore {
                 !state.written.contains(&key)
                     || state.objects.get(&key).is_some_and(|object| object.visible(state.by.now_ms).is_some())
             };
-            return known.keys.iter().filter(is_there).cloned().collect();
+            return (known.keys.iter().filter(is_there).cloned().collect(), known.next);
         }
-        // Not on a guess: it takes a walk over all keys.
+        // Not on a guess: it may take a walk over all keys.
         if state.effects.missing_keys() == 0 {
-            state.effects.unlisted.push(Listing { pattern: pattern.clone(), database, keys: Vec::new() });
+            state.effects.unlisted.push(wanted);
         }
-        Vec::new()
+        (Vec::new(), 0)
     }
 }
 
@@ -250,11 +277,11 @@ impl State {
         }
     }
 
-    /// Who writes a key, and when: later than each write before it, and than what the key holds.
+    /// The actor and timestamp of a write to a key: later than each write before it, and than what the key holds.
     fn next(&mut self, key: &Bytes) -> By {
         let newest = self.object(key).max_timestamp().unwrap_or_default();
         self.by.timestamp = self.by.timestamp.max(newest).next();
-        self.by
+        By { actor: self.before.actor_of(key).unwrap_or(self.by.actor), ..self.by }
     }
 
     fn write(&mut self, key: Bytes, object: Object) -> Result<(), RequestError> {

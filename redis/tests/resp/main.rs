@@ -5,6 +5,7 @@
 mod blocking;
 mod bombs;
 mod collections;
+mod cross_slot;
 mod differential;
 mod events;
 mod field_expiry;

@@ -88,12 +88,12 @@ impl Memory {
     /// One whose ring has nodes that can read no higher level.
     pub fn of_level(limits: Limits, level: u32) -> Self {
         let addresses = ["127.0.0.1:7001", "node-1.demo:6379", "[::1]:6379"];
-        Self::with_ring(limits, Ring { level, ..ring(addresses) })
+        Self::with_ring(limits, Ring { level, created_at_level: Some(level), ..ring(addresses) })
     }
 
     /// One with the same data and another level.
     pub fn at_level(&self, level: u32) -> Self {
-        let other = Self::of_level(self.limits.clone(), level);
+        let other = Self::with_ring(self.limits.clone(), Ring { level, ..self.view.ring().clone() });
         other.objects.lock().unwrap().clone_from(&self.objects.lock().unwrap());
         other.clock.store(self.clock.load(SeqCst), SeqCst);
         other

@@ -19,7 +19,8 @@ async fn a_script_keeps_its_place_among_commands_on_keys_that_it_does_not_name()
 
 #[tokio::test]
 async fn a_transaction_that_does_not_take_place_changes_nothing_of_its_connection() {
-    let redis = RedisSettings { cross_slot_transactions: CrossSlotTransactions::Refuse, ..Default::default() };
+    let redis =
+        RedisSettings { cross_slot_transactions: Some(CrossSlotTransactions::Refuse), ..Default::default() };
     let (served, mut connection) = connect(Limits { redis, ..Limits::default() }).await;
     let mut other = TcpStream::connect(served.address).await.unwrap();
     exchange(&mut connection, b"WATCH k\r\n", "+OK\r\n").await;

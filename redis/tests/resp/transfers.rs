@@ -1,4 +1,4 @@
-//! What commands and scripts move from one hash slot to another: it is in one of both, whatever others do and whoever is away.
+//! Commands and scripts over several hash slots below data level 5: moved data is in exactly one of them, despite races and failures.
 
 use crate::memory::{Memory, Served, patient, serve};
 use annulus_redis::collections::PageKey;
@@ -7,7 +7,7 @@ use annulus_redis::rdb::{self, Items, Taken};
 use annulus_redis::store::{Consistency, KeyValue};
 use annulus_redis::{AcrossSlots, Backups, kept_for_backup, sweep_program, transfer_is_due_from_ms};
 use bytes::Bytes;
-use dynamo::ring::{LEVEL_FIRST, LEVEL_NEWEST};
+use dynamo::ring::{LEVEL_FIRST, LEVEL_NOTES};
 use dynamo::token::slot;
 use redis::aio::MultiplexedConnection;
 use redis::{AsyncCommands, RedisResult, Value, cmd};
@@ -76,7 +76,7 @@ async fn taken_while_it_is_filled(level: u32, take: impl Fn(u32) -> redis::Cmd) 
 
 #[tokio::test]
 async fn a_queue_that_is_renamed_while_it_is_filled_loses_nothing() {
-    for level in [LEVEL_FIRST, LEVEL_NEWEST] {
+    for level in [LEVEL_FIRST, LEVEL_NOTES] {
         let rename = |number| {
             let mut rename = cmd("RENAME");
             rename.arg("queue").arg(format!("taken:{number}"));
@@ -84,7 +84,7 @@ async fn a_queue_that_is_renamed_while_it_is_filled_loses_nothing() {
         };
         let (found, failed) = taken_while_it_is_filled(level, rename).await;
         assert!(found.iter().all(|&times| times == 1), "{found:?}");
-        assert!(level < LEVEL_NEWEST || failed == 0, "{failed} have failed");
+        assert!(level < LEVEL_NOTES || failed == 0, "{failed} have failed");
     }
 }
 
@@ -100,13 +100,13 @@ async fn a_script_that_empties_a_queue_loses_nothing() {
         take.arg(TAKE).arg(2).arg("queue").arg(format!("taken:{number}"));
         take
     };
-    let (found, failed) = taken_while_it_is_filled(LEVEL_NEWEST, take).await;
+    let (found, failed) = taken_while_it_is_filled(LEVEL_NOTES, take).await;
     assert!(found.iter().all(|&times| times == 1 || (times > 1 && failed > 0)), "{failed} failed: {found:?}");
 }
 
 #[tokio::test]
 async fn a_script_that_is_stored_in_part_says_so() {
-    let (served, mut connection) = served(LEVEL_NEWEST).await;
+    let (served, mut connection) = served(LEVEL_NOTES).await;
     served.store.read_only.lock().unwrap().insert(slot(b"b"));
     for (keys, code) in [(["b", "a"], "CLUSTERDOWN"), (["a", "b"], "UNCERTAIN")] {
         let mut both = cmd("EVAL");
@@ -152,7 +152,7 @@ async fn taken_back(
 
 #[tokio::test]
 async fn a_script_takes_back_only_what_nobody_has_written_since() {
-    for level in [LEVEL_FIRST, LEVEL_NEWEST] {
+    for level in [LEVEL_FIRST, LEVEL_NOTES] {
         for (call, meanwhile, after) in [
             ("'SET', 'a', 'new'", &[][..], "old"),
             ("'DEL', 'a'", &[], "old"),
@@ -174,7 +174,7 @@ async fn a_script_takes_back_only_what_nobody_has_written_since() {
 async fn a_second_correction_takes_back_nothing_that_others_wrote_before_the_first() {
     const COPY: &str = "local b = redis.call('GET', 'b')
         if b ~= '3' then redis.call('MSET', 'a', 'new', '{a}copy', b) redis.call('SET', 'b', 0) end";
-    let (served, mut connection) = served(LEVEL_NEWEST).await;
+    let (served, mut connection) = served(LEVEL_NOTES).await;
     seen(&mut connection, &["SET a old", "SET b 1"]).await;
     let (first, mut own) = (hold_up(&served.store, "b"), another(&served).await);
     let others = async {
@@ -195,7 +195,7 @@ async fn a_second_correction_takes_back_nothing_that_others_wrote_before_the_fir
 /// Pages that no key names are deleted at any time.
 #[tokio::test]
 async fn a_script_does_not_bring_back_a_collection_without_its_pages() {
-    let mut both = served(LEVEL_NEWEST).await;
+    let mut both = served(LEVEL_NOTES).await;
     both.1.rpush::<_, _, ()>("a", (0..5000).collect::<Vec<u32>>()).await.unwrap();
     let sweep = async |store: &Memory, _: &mut MultiplexedConnection| {
         let pages: Vec<Bytes> = store.keys().into_iter().filter(|key| PageKey::of_stored(key).is_some()).collect();
@@ -216,7 +216,7 @@ async fn a_name_that_another_node_gives_undoes_no_write_whatever_its_clock_says(
         ("SET b earlier", "PING", ["", "moved"]),
         ("DEL b", "PING", ["", "moved"]),
     ] {
-        let (served, mut connection) = served(LEVEL_NEWEST).await;
+        let (served, mut connection) = served(LEVEL_NOTES).await;
         seen(&mut connection, &["SET a moved", "SET b first", before]).await;
         served.store.ahead_ms.store(50_000, SeqCst);
         served.store.read_only.lock().unwrap().insert(slot(b"b"));
@@ -234,7 +234,7 @@ async fn a_name_that_another_node_gives_undoes_no_write_whatever_its_clock_says(
 /// The same if the node that was asked goes on itself, once its client may have given up.
 #[tokio::test]
 async fn a_name_that_is_given_late_undoes_no_write_whatever_the_clock_said() {
-    let (served, mut connection) = served(LEVEL_NEWEST).await;
+    let (served, mut connection) = served(LEVEL_NOTES).await;
     run(&mut connection, "SET a moved").await.unwrap();
     served.store.ahead_ms.store(50_000, SeqCst);
     let (go_on, mut own) = (hold_up(&served.store, "a"), another(&served).await);
@@ -275,7 +275,7 @@ async fn seen(connection: &mut MultiplexedConnection, lines: &[&str]) -> Vec<Str
 /// Nothing can be written in the slot of `b` when something is to be moved there from `a`.
 #[tokio::test]
 async fn what_cannot_arrive_yet_arrives_later() {
-    for level in [LEVEL_FIRST, LEVEL_NEWEST] {
+    for level in [LEVEL_FIRST, LEVEL_NOTES] {
         for (moves, look, before, after) in [
             ("LMOVE a b LEFT RIGHT", "LRANGE", ["1 2 3", "x"], ["2 3", "x 1"]),
             ("BLMOVE a b LEFT LEFT 0", "LRANGE", ["1 2 3", "x"], ["2 3", "1 x"]),
@@ -313,7 +313,7 @@ async fn what_cannot_arrive_yet_arrives_later() {
 
 #[tokio::test]
 async fn what_cannot_be_put_there_goes_back() {
-    for level in [LEVEL_FIRST, LEVEL_NEWEST] {
+    for level in [LEVEL_FIRST, LEVEL_NOTES] {
         for (moves, meanwhile, after) in [
             ("LMOVE a b LEFT RIGHT", "SET b x", "1 2 3"),
             ("LMOVE a b RIGHT RIGHT", "SET b x", "1 2 3"),
@@ -376,7 +376,7 @@ async fn run_whole(store: &Memory, connection: &mut MultiplexedConnection, lines
 #[tokio::test]
 async fn a_backup_has_what_was_moved_meanwhile_where_it_was() {
     const POP: &str = "LMOVE a b LEFT LEFT";
-    for level in [LEVEL_FIRST, LEVEL_NEWEST] {
+    for level in [LEVEL_FIRST, LEVEL_NOTES] {
         for (lines, expected) in [
             (&["RPUSH a 1 2 3 4 5", POP, "RPOPLPUSH a b", POP, "LMOVE a b RIGHT LEFT"][..], &["a: 1 2 3 4 5"][..]),
             (&["RPUSH a 1 2", POP, POP], &["a: 1 2"]),
@@ -394,7 +394,7 @@ async fn a_backup_has_what_was_moved_meanwhile_where_it_was() {
 
 #[tokio::test]
 async fn it_is_kept_until_the_backups_that_were_under_way_have_ended_or_are_silent() {
-    let (served, mut connection) = served(LEVEL_NEWEST).await;
+    let (served, mut connection) = served(LEVEL_NOTES).await;
     let store = &served.store;
     let first = Backups::begin(store).await.unwrap();
     run_whole(store, &mut connection, &["RPUSH a 1 2 3 4", "LMOVE a b LEFT LEFT"]).await;
@@ -422,7 +422,7 @@ async fn it_is_kept_until_the_backups_that_were_under_way_have_ended_or_are_sile
 /// A node has found a note and then stands still, while another one ends the move.
 #[tokio::test]
 async fn what_is_kept_for_a_backup_does_not_arrive_again() {
-    let (served, mut connection) = served(LEVEL_NEWEST).await;
+    let (served, mut connection) = served(LEVEL_NOTES).await;
     let store = &served.store;
     Backups::begin(store).await.unwrap();
     run(&mut connection, "RPUSH a 1").await.unwrap();
@@ -443,7 +443,7 @@ async fn what_is_kept_for_a_backup_does_not_arrive_again() {
 
 #[tokio::test]
 async fn what_is_on_its_way_is_no_key_and_goes_with_all_others() {
-    let (served, mut connection) = served(LEVEL_NEWEST).await;
+    let (served, mut connection) = served(LEVEL_NOTES).await;
     run(&mut connection, "RPUSH a 1 2 3").await.unwrap();
     served.store.read_only.lock().unwrap().insert(slot(b"b"));
     run(&mut connection, "RENAME a b").await.unwrap_err();
@@ -457,7 +457,7 @@ async fn what_is_on_its_way_is_no_key_and_goes_with_all_others() {
 
 #[tokio::test]
 async fn a_large_collection_is_moved_whole() {
-    let (served, mut connection) = served(LEVEL_NEWEST).await;
+    let (served, mut connection) = served(LEVEL_NOTES).await;
     let expected: Vec<String> = (0..10_000).map(|number| format!("element-{number:032}")).collect();
     for elements in expected.chunks(5000) {
         connection.rpush::<_, _, ()>("a", elements).await.unwrap();

@@ -140,6 +140,9 @@ impl World {
                 coordinator.doing = Doing::Nothing;
                 self.go_on(node);
             }
+            Step::Prepared(_) | Step::InDoubt(_) => {
+                return Err(String::from("an intent that nobody has proposed"));
+            }
             Step::Read(objects) => return self.run(node, &objects),
             Step::Decided(id, items) => return self.decided(node, id, items),
         }

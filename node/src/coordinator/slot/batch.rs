@@ -1,31 +1,41 @@
 //! A batch of transactions, from reading their keys to having decided what they write.
 //!
 //! The leader runs them over its own copies of the keys. It reads the keys from a quorum first if other holders turn out to have other
-//! copies, after a pause, with other than three replicas, and while lists change.
+//! copies, after a pause, with other than three replicas, and while lists change. Keys of other slots are read by their leaders, under
+//! locks (`home.rs`).
 
-use super::copies::{Copies, is_content_addressed};
+use super::copies::Copies;
 use super::holders::SlotPlacement;
+use super::home::Locks;
 use super::leader::{Leader, Leadership};
-use super::{Body, QueuedTransaction, uncertain};
+use super::queue::{OTHER_SLOTS_MAX, QueuedTransaction};
+use super::{Body, unavailable, uncertain};
 use crate::coordinator::Coordinator;
-use crate::coordinator::attempt::{AttemptError, BallotError};
+use crate::coordinator::attempt::{AttemptError, BallotError, Blocked};
 use crate::fault_injection;
 use crate::replica::{Replica, ReplicaError};
 use crate::storage::Work;
+use annulus_proto::v1::attempt::Outcome;
 use annulus_redis::collections::{is_page, named_by};
-use annulus_redis::store::{Objects, Ran, RequestError, Snapshot, WRITTEN_BYTES_MAX, held_too_much};
+use annulus_redis::store::{
+    Objects, Ran, RequestError, Snapshot, WRITTEN_BYTES_MAX, commit_record, held_too_much,
+};
 use bytes::Bytes;
 use dynamo::dating::Dating;
 use dynamo::hlc::{Clock, Hlc};
-use dynamo::object::{Actor, Change, Object};
+use dynamo::object::{Actor, Change, Object, Payload, Value};
 use dynamo::token::slot;
-use dynamo::transaction::Item;
+use dynamo::transaction::{BallotNumber, Condition, Item};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::time::Instant;
 
 /// Once the keys of those that share a batch hold so many bytes, or so many were written and answered, the others wait for the next.
 pub(super) const SHARED_BYTES_MAX: usize = 4 << 20;
+
+/// A batch that holds other slots takes no more transactions after it has executed for this long.
+const LOCKED_TIME_MAX: Duration = Duration::from_millis(20);
 
 /// What a client is answered.
 pub(super) type Reply = Result<Bytes, AttemptError>;
@@ -39,12 +49,13 @@ pub(super) struct Batch {
     pub(super) reads_first: bool,
     /// What was proposed in a ballot that was lost since, and may be decided.
     pub(super) proposed: Option<Proposed>,
+    /// How often another leader has ended its ballot.
+    pub(super) overtaken: u32,
 }
 
 /// What a batch has written.
 pub(super) struct Proposed {
-    /// The actor of its writes.
-    actor: Actor,
+    ballot: BallotNumber,
     /// Its keys, each with the actor's progress after the write.
     written: BTreeMap<Bytes, (u64, Hlc)>,
     /// What to answer once it is decided.
@@ -77,15 +88,17 @@ struct Run {
 }
 
 impl Coordinator {
-    /// Carries out a batch, or the first part of it if it is too much. An error ends the ballot of the leader; the batch may run again
-    /// in the next one.
+    /// Executes a batch, or its first transactions if it is too large, and returns their replies. After an error, the batch may execute
+    /// again in a later ballot.
     pub(super) async fn run_batch(
         &self,
         placement: &SlotPlacement,
         leadership: &mut Leadership,
         batch: &mut Batch,
+        locks: &mut Locks<'_>,
     ) -> Result<Vec<Reply>, BallotError> {
-        let mut leader = Leader::begin(self, placement, leadership, batch.proposed.is_some()).await?;
+        let fence = batch.proposed.as_ref().map(|proposed| proposed.ballot);
+        let mut leader = Leader::begin(self, placement, leadership, fence).await?;
         // An earlier ballot was lost after it had proposed this batch. The objects tell whether it was decided.
         if let Some(proposed) = &batch.proposed {
             let objects = leader.read(proposed.written.keys().cloned().collect()).await?;
@@ -97,7 +110,7 @@ impl Coordinator {
                 leader.keep_ballot();
                 return Ok(proposed.replies);
             }
-            // It did not take place, and will not.
+            // It did not commit, and will not.
             if !placement.serves {
                 return Err(AttemptError::Retry.into());
             }
@@ -105,67 +118,119 @@ impl Coordinator {
         // Else the batch would run in vain.
         self.parts.replica.announced_flushes().wait(batch.keys()).await;
         let flushes = self.parts.replica.flushes();
-        let replicas = leader.replicas_above_quorum(batch.requests[0].transaction.replicas);
-        let may_use_own_copies = !batch.reads_first && replicas.is_none() && leader.may_use_own_copies();
-        let Run { copies, own_hashes, written, newest, replies, .. } =
-            self.compute(&mut leader, batch, may_use_own_copies).await?;
-        if written.is_empty() {
+        let run = match self.compute(&mut leader, batch, locks).await {
+            Err(blocked @ BallotError::Blocked(_)) => {
+                leader.keep_ballot();
+                return Err(blocked);
+            }
+            run => run?,
+        };
+        if run.written.is_empty() {
             leader.keep_ballot();
-            return Ok(replies);
+            return Ok(run.replies);
         }
+        self.commit(leader, batch, locks, run, flushes).await
+    }
+
+    /// Prepares the other slots of a batch, and then decides its writes in the home slot. Any error ends the ballot, so that the condition of
+    /// the intents is never met later. `flushes`: [`Replica::flushes`] before the batch read its keys.
+    async fn commit(
+        &self,
+        leader: Leader<'_>,
+        batch: &mut Batch,
+        locks: &mut Locks<'_>,
+        mut run: Run,
+        flushes: u64,
+    ) -> Result<Vec<Reply>, BallotError> {
+        let (ballot, replicas) = (leader.ballot(), batch.requests[0].transaction.replicas);
+        let condition = if locks.is_empty() { None } else { Some(run.write_commit_record(ballot)?) };
+        let Run { copies, own_hashes, written, newest, replies, .. } = run;
         // The clock passes these writes, so that a FLUSHDB that arrives from now on is later than they are.
         newest.into_iter().for_each(|newest| self.parts.replica.observe(newest));
         // The writes may have been computed from keys that a flush has removed meanwhile.
         if copies.is_flushed_since(flushes) {
             return Err(BallotError::Differs);
         }
-        let (actor, mut objects) = (leader.actor(), std::mem::take(&mut *copies.objects.lock()));
-        let objects: Vec<(Bytes, Object)> = written.iter().filter_map(|key| objects.remove_entry(key)).collect();
-        let written = objects.iter().map(|(key, object)| (key.clone(), object.progress_of(actor))).collect();
+        let mut objects = std::mem::take(&mut *copies.objects.lock());
+        let objects = written.iter().filter_map(|key| objects.remove_entry(key));
+        let (objects, others): (Vec<_>, Vec<_>) = objects.partition(|(key, _)| slot(key) == copies.home);
         // The leader retains the keys of its last batch, and a slice would retain the whole request with them.
         let item =
             |(key, object): (Bytes, Object)| Item { key: Bytes::copy_from_slice(&key), object: object.encode() };
-        let items = objects.into_iter().map(item).collect();
-        batch.proposed = Some(Proposed { actor, written, replies, needs_more_than_quorum: replicas.is_some() });
-        let decided = leader.decide(items, own_hashes, replicas.unwrap_or(0)).await;
+        match condition {
+            Some(condition) => {
+                let prepared =
+                    Box::pin(locks.prepare(others.into_iter().map(item).collect(), condition, replicas));
+                prepared.await.map_err(BallotError::Blocked)?;
+            }
+            None if others.is_empty() => {}
+            None => return Err(RequestError::Invalid(String::from("a key was written without its lock")).into()),
+        }
+        let written =
+            objects.iter().map(|(key, object)| (key.clone(), object.progress_of(ballot.actor))).collect();
+        let replicas = leader.replicas_above_quorum(replicas);
+        batch.proposed = Some(Proposed { ballot, written, replies, needs_more_than_quorum: replicas.is_some() });
+        locks.outcome = Outcome::Unknown;
+        let decided =
+            leader.decide(objects.into_iter().map(item).collect(), own_hashes, replicas.unwrap_or(0)).await;
         if let Err(BallotError::DiskFull { is_accepted: false, .. }) = decided {
             // No holder has it, so it will never be decided.
-            batch.proposed = None;
+            (batch.proposed, locks.outcome) = (None, Outcome::Aborted);
         }
         decided?;
+        locks.outcome = Outcome::Committed;
         Ok(batch.proposed.take().map(|proposed| proposed.replies).unwrap_or_default())
     }
 
-    /// Runs a batch over this node's own copies if that may do, and else over those of a quorum.
+    /// Runs a batch over this node's own copies where that is safe and saves a round trip, and else over those of a quorum.
     async fn compute(
         &self,
         leader: &mut Leader<'_>,
-        batch: &Batch,
-        may_use_own_copies: bool,
+        batch: &mut Batch,
+        locks: &mut Locks<'_>,
     ) -> Result<Run, BallotError> {
+        let may_use_own_copies = !batch.reads_first
+            && leader.may_use_own_copies()
+            && leader.replicas_above_quorum(batch.requests[0].transaction.replicas).is_none()
+            && batch.requests.iter().all(|request| request.other_slots.is_empty());
         if may_use_own_copies {
-            match self.run_all(leader, batch, ReadFrom::OwnCopies).await {
+            match self.run_all(leader, batch, locks, ReadFrom::OwnCopies).await {
                 // Without a proposal, no holder would compare its copies.
                 Ok(run) if run.written.is_empty() => {}
                 Err(BallotError::Differs) => {}
                 ran => return ran,
             }
         }
-        self.run_all(leader, batch, ReadFrom::Quorum).await
+        let run = self.run_all(leader, batch, locks, ReadFrom::Quorum).await?;
+        // Without intents, nothing else shows that all slots were still locked after the last read.
+        if run.written.is_empty() && !locks.is_empty() && !fault_injection::is("read-only-unconfirmed") {
+            let (home, others) = Box::pin(futures::future::join(leader.confirm(), locks.confirm())).await;
+            home.and(others.map_err(BallotError::Blocked))?;
+        }
+        Ok(run)
     }
 
     /// Runs transactions one after the other, each over what those before it have left.
-    async fn run_all(&self, leader: &mut Leader<'_>, batch: &Batch, from: ReadFrom) -> Result<Run, BallotError> {
-        let mut run = Run::new(self.parts.replica.clone(), from);
-        run.read(leader, batch.keys().cloned().collect()).await?;
-        for request in &batch.requests {
-            let is_alike = request.transaction.replicas == batch.requests[0].transaction.replicas;
-            if run.bytes > SHARED_BYTES_MAX || !is_alike {
-                break;
-            }
-            let reply = self.run_one(leader, &mut run, request, batch.until).await?;
+    async fn run_all(
+        &self,
+        leader: &mut Leader<'_>,
+        batch: &mut Batch,
+        locks: &mut Locks<'_>,
+        from: ReadFrom,
+    ) -> Result<Run, BallotError> {
+        let mut run = Run::new(self.parts.replica.clone(), locks.home(), from);
+        locks.read_bytes = 0;
+        run.read(leader, locks, batch.keys().cloned().collect()).await?;
+        let began = Instant::now();
+        for request in &mut batch.requests {
+            let reply = self.run_one(leader, locks, &mut run, request, batch.until).await?;
             run.bytes += reply.as_ref().map_or(0, Bytes::len);
             run.replies.push(reply);
+            let delays_others =
+                !locks.is_empty() && (locks.len() > OTHER_SLOTS_MAX || began.elapsed() > LOCKED_TIME_MAX);
+            if run.bytes > SHARED_BYTES_MAX || delays_others {
+                break;
+            }
         }
         Ok(run)
     }
@@ -174,11 +239,12 @@ impl Coordinator {
     async fn run_one(
         &self,
         leader: &mut Leader<'_>,
+        locks: &mut Locks<'_>,
         run: &mut Run,
-        request: &QueuedTransaction,
+        request: &mut QueuedTransaction,
         until: Instant,
     ) -> Result<Reply, BallotError> {
-        let mut keys = request.keys.clone();
+        let (mut keys, home) = (request.keys.clone(), locks.home());
         loop {
             if fault_injection::is("dated-after-reading") {
                 run.clock = self.parts.replica.stopped_clock();
@@ -194,8 +260,12 @@ impl Coordinator {
                     // What it needs of a large collection it reads from storage as it runs.
                     run.copies.forget_page_bytes();
                     let by = self.parts.replica.by_transaction(leader.actor(), &mut run.clock, run.newest);
-                    let (objects, slot) = (run.copies.clone(), Some(slot(&keys[0])));
-                    self.run_program(program, &keys, Snapshot { objects, slot, by }).await
+                    self.run_program(
+                        program,
+                        &keys,
+                        Snapshot { objects: run.copies.clone(), slot: Some(home), by },
+                    )
+                    .await
                 }
             };
             let mut more = match ran {
@@ -208,23 +278,30 @@ impl Coordinator {
                 Ran::NeedsKeys(more) => more,
             };
             // A page that is asked for is here in another state than its collection names, or not at all.
-            if run.own_hashes.is_some() && more.iter().any(is_content_addressed) {
+            if run.own_hashes.is_some() && more.iter().any(|key| run.copies.is_local_page(key)) {
                 return Err(BallotError::Differs);
             }
             if more.iter().any(|key| run.copies.objects.lock().contains_key(key)) {
                 let why = String::from("parts of a collection are missing at too many nodes");
                 return Ok(Err(RequestError::Storage(why).into()));
             }
-            self.parts.replica.prefetch(&more).await;
+            self.parts.replica.prefetch(more.iter().filter(|key| slot(key) == home)).await;
             // That others than the first are needed is a guess.
-            if self.check_held(&[&keys[..], &more[..]].concat()).is_err() {
+            if self.check_held(home, &[&keys[..], &more[..]].concat()).is_err() {
                 more.truncate(1);
             }
-            keys.extend_from_slice(&more);
-            if let Err(error) = self.check_held(&keys) {
+            if let Err(error) = self.check_held(home, &[&keys[..], &more[..]].concat()) {
                 return Ok(Err(error.into()));
             }
-            run.read(leader, more.into_iter().collect()).await?;
+            request.other_slots.extend(more.iter().map(|key| slot(key)).filter(|&slot| slot != home));
+            match run.read(leader, locks, more.iter().cloned().collect()).await {
+                Err(BallotError::Blocked(Blocked::TooLarge)) if more.len() > 1 => {
+                    more.truncate(1);
+                    run.read(leader, locks, more.iter().cloned().collect()).await?;
+                }
+                read => read?,
+            }
+            keys.append(&mut more);
         }
     }
 
@@ -268,7 +345,7 @@ impl Coordinator {
 
 impl Batch {
     pub(super) fn new(requests: Vec<QueuedTransaction>, until: Instant) -> Self {
-        Self { requests, until, reads_first: false, proposed: None }
+        Self { requests, until, reads_first: false, proposed: None, overtaken: 0 }
     }
 
     fn keys(&self) -> impl Iterator<Item = &Bytes> + Clone {
@@ -285,23 +362,50 @@ impl Proposed {
     /// Whether it is part of what a quorum has of its keys: their objects forget nothing that they have been through.
     fn is_part_of(&self, objects: &[(Bytes, Object)]) -> bool {
         let has = |(key, object): &(Bytes, Object)| {
-            self.written.get(key).is_none_or(|reached| object.progress_of(self.actor) >= *reached)
+            self.written.get(key).is_none_or(|reached| object.progress_of(self.ballot.actor) >= *reached)
         };
         objects.iter().all(has)
     }
 }
 
 impl Run {
-    fn new(replica: Arc<Replica>, from: ReadFrom) -> Self {
+    fn new(replica: Arc<Replica>, home: u16, from: ReadFrom) -> Self {
         let own_hashes = (from == ReadFrom::OwnCopies).then(Vec::new);
         let (clock, written, replies) = (replica.stopped_clock(), BTreeSet::new(), Vec::new());
-        let copies = Arc::new(Copies::new(replica));
+        let copies = Arc::new(Copies::new(replica, home));
         Self { copies, own_hashes, written, clock, newest: None, replies, bytes: 0 }
     }
 
-    /// Reads keys from a quorum, or here.
-    async fn read(&mut self, leader: &mut Leader<'_>, keys: BTreeSet<Bytes>) -> Result<(), BallotError> {
-        self.copies.replica.announced_flushes().wait(keys.iter()).await;
+    /// Reads keys of any slots.
+    async fn read(
+        &mut self,
+        leader: &mut Leader<'_>,
+        locks: &mut Locks<'_>,
+        keys: BTreeSet<Bytes>,
+    ) -> Result<(), BallotError> {
+        let (replica, home) = (self.copies.replica.clone(), self.copies.home);
+        replica.announced_flushes().wait(keys.iter()).await;
+        if keys.iter().all(|key| slot(key) == home) {
+            return self.read_home(leader, keys).await;
+        }
+        let (mut own, others): (BTreeSet<_>, BTreeSet<_>) = keys.into_iter().partition(|key| slot(key) == home);
+        let record = commit_record(home);
+        if !self.copies.objects.lock().contains_key(&record) {
+            replica.prefetch([&record]).await;
+            own.insert(record);
+        }
+        let (own, locked) = Box::pin(futures::future::join(self.read_home(leader, own), locks.read(others))).await;
+        let locked = own.and(locked.map_err(BallotError::Blocked))?;
+        // The replicas that were read have seen this time, so a later flush still hides what is written.
+        replica.observe(locked.clock);
+        self.clock.pass(locked.clock.min(replica.now()));
+        self.copies.actors.lock().extend(locked.actors);
+        self.copies.add(locked.objects);
+        Ok(())
+    }
+
+    /// Reads keys of the home slot, from a quorum or here.
+    async fn read_home(&mut self, leader: &mut Leader<'_>, keys: BTreeSet<Bytes>) -> Result<(), BallotError> {
         let objects = match &mut self.own_hashes {
             None => leader.read(keys).await?,
             Some(own) => {
@@ -313,6 +417,18 @@ impl Run {
         };
         self.copies.add(objects);
         Ok(())
+    }
+
+    /// Adds a write of the home slot's commit record, and returns the condition that this write meets.
+    fn write_commit_record(&mut self, ballot: BallotNumber) -> Result<Condition, RequestError> {
+        let (home, key) = (self.copies.home, commit_record(self.copies.home));
+        let before = self.copies.get(&key).ok_or_else(|| unavailable("the commit record was not read"))?;
+        let timestamp = self.clock.next_after(0, before.max_timestamp().unwrap_or_default());
+        let value = Value { timestamp, expires_at_ms: None, payload: Payload::Bytes(Bytes::new()) };
+        let record = before.overwrite(ballot.actor, value);
+        let counter = record.seen_of(ballot.actor);
+        self.write(vec![(key, record)])?;
+        Ok(Condition { home, ballot, counter })
     }
 
     /// Takes note of what a transaction has written; nothing, if that is too much.

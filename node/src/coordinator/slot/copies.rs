@@ -1,7 +1,8 @@
 //! What the keys of a batch hold while it runs.
 //!
 //! They were read before, from a quorum or at this node. Pages of large collections were not, since there may be thousands: a command
-//! that comes to one reads it from this node's storage, and from a quorum if it is missing there.
+//! that comes to one reads it from this node's storage, and from a quorum if it is missing there. Pages of other slots are always read by
+//! their leaders: a copy here could have the same content and lack later writes of the slot's actor, whose dots would then be issued twice.
 
 use crate::coordinator::get::decode;
 use crate::fault_injection;
@@ -12,7 +13,8 @@ use annulus_redis::is_transfer_mark;
 use annulus_redis::store::{HELD_BYTES_MAX, Objects};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
-use dynamo::object::Object;
+use dynamo::object::{Actor, Object};
+use dynamo::token::slot;
 use dynamo::transaction::OwnCopy;
 use parking_lot::Mutex;
 use std::collections::{BTreeSet, HashMap};
@@ -22,7 +24,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 /// What was read of keys, and then what the transactions of the batch have written.
 pub(super) struct Copies {
     pub(super) replica: Arc<Replica>,
+    /// The slot that executes the batch.
+    pub(super) home: u16,
     pub(super) objects: Mutex<HashMap<Bytes, Object>>,
+    /// The actors of the other slots.
+    pub(super) actors: Mutex<HashMap<u16, Actor>>,
     /// Of the pages that the transaction which runs now has found at this node.
     page_bytes: AtomicUsize,
     /// The databases of other keys whose flush times were used, such as the source of a transfer.
@@ -32,11 +38,13 @@ pub(super) struct Copies {
 }
 
 impl Copies {
-    pub(super) fn new(replica: Arc<Replica>) -> Self {
+    pub(super) fn new(replica: Arc<Replica>, home: u16) -> Self {
         Self {
             began: replica.now(),
             replica,
+            home,
             objects: Mutex::default(),
+            actors: Mutex::default(),
             page_bytes: AtomicUsize::new(0),
             other_databases: Mutex::default(),
         }
@@ -70,6 +78,11 @@ impl Copies {
         self.page_bytes.store(0, Ordering::Relaxed);
     }
 
+    /// Whether a key is a page of the home slot that is as good as any other copy, if it is the one that its collection names.
+    pub(super) fn is_local_page(&self, key: &Bytes) -> bool {
+        PageKey::of_stored(key).is_some_and(|page| page.is_content_addressed() && page.slot == self.home)
+    }
+
     /// Whether the pages that the transaction has read are more than it may hold.
     pub(super) fn has_read_too_much(&self) -> bool {
         self.page_bytes.load(Ordering::Relaxed) > HELD_BYTES_MAX
@@ -82,7 +95,7 @@ impl Objects for Copies {
             return Some(Object::default());
         }
         let known = self.objects.lock().get(key).cloned();
-        if known.is_some() || !is_content_addressed(key) || self.has_read_too_much() {
+        if known.is_some() || !self.is_local_page(key) || self.has_read_too_much() {
             return known;
         }
         let (_, page) = self.own(key).ok()?;
@@ -99,11 +112,11 @@ impl Objects for Copies {
     fn earliest_timestamp(&self, key: &Bytes) -> Option<Hlc> {
         self.replica.earliest_timestamp(key, self.began)
     }
-}
 
-/// Whether a key is that of a page which is as good as any other copy, if it is the one that its collection names.
-pub(super) fn is_content_addressed(key: &Bytes) -> bool {
-    PageKey::of_stored(key).is_some_and(PageKey::is_content_addressed)
+    fn actor_of(&self, key: &Bytes) -> Option<Actor> {
+        let actors = self.actors.lock();
+        if actors.is_empty() { None } else { actors.get(&slot(key)).copied() }
+    }
 }
 
 #[cfg(test)]
@@ -143,7 +156,7 @@ mod tests {
         let replica = empty_replica();
         let by = replica.by_transaction(replica.transaction_actor(), &mut replica.stopped_clock(), None);
         let by = By { level: LEVEL_NEWEST, ..by };
-        let objects = Arc::new(Copies::new(replica));
+        let objects = Arc::new(Copies::new(replica, 1));
         let page = |number| PageKey { slot: 1, tree: 7, number }.stored();
         let snapshot = Snapshot { objects, slot: Some(1), by };
         let ran = Runner::new(Arc::default()).run(&sweep_program(vec![page(3)]), &snapshot);

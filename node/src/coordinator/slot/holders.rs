@@ -2,6 +2,7 @@
 
 use super::preference_list;
 use crate::coordinator::attempt::{AttemptError, BallotError, failed, invalid};
+use crate::coordinator::get::encode;
 use crate::coordinator::{Coordinator, RequestError};
 use crate::fault_injection;
 use crate::peers::PeerError;
@@ -11,7 +12,6 @@ use crate::storage::Submitted;
 use annulus_proto::v1::{Ballot, Failure, failure, reply, request::Operation};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
-use dynamo::object::Object;
 use dynamo::preference::MemberIndex;
 use dynamo::transaction::{Answer, BallotNumber, Item, Lists, Message, Proposer, Step};
 use futures::StreamExt;
@@ -115,7 +115,9 @@ impl Coordinator {
             };
             match step {
                 Step::Ask | Step::Waiting | Step::AcceptHere(..) => {}
-                Step::TookOver | Step::Read(_) | Step::Decided(..) => return Ok(step),
+                Step::TookOver | Step::Read(_) | Step::Decided(..) | Step::Prepared(_) | Step::InDoubt(_) => {
+                    return Ok(step);
+                }
                 Step::Lost(promised) => {
                     *highest = promised.max(*highest);
                     return Err(BallotError::Overtaken);
@@ -238,11 +240,7 @@ impl Coordinator {
             else {
                 return None;
             };
-            let item = |(key, object): (Bytes, Object)| Item {
-                key,
-                object: if object.is_empty() { Bytes::new() } else { object.encode() },
-            };
-            Some(objects.into_iter().map(item).collect())
+            Some(objects.into_iter().map(|(key, object)| Item { key, object: encode(&object) }).collect())
         })
     }
 }

@@ -14,7 +14,7 @@ use crate::replica::ReplicaError;
 use bytes::Bytes;
 use dynamo::object::{Actor, Object};
 use dynamo::ring::LEVEL_FIRST;
-use dynamo::transaction::{BallotNumber, BatchId, Item, Message, Proposer, Step};
+use dynamo::transaction::{BallotNumber, BatchId, Condition, Item, Message, Proposer, Step};
 use futures::FutureExt;
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -47,14 +47,61 @@ pub(super) struct Leader<'a> {
     proposer: Box<Proposer>,
 }
 
+/// The ballot of a leader whose intent a quorum has accepted. Dropping it ends the ballot.
+pub(super) struct Prepared(Box<Proposer>);
+
 impl<'a> Leader<'a> {
-    /// Goes on with the ballot in force, or prepares a higher one. With `resolves_proposal`, a batch that is not decided by then never will be.
+    /// Continues the ballot in force, or prepares a higher one. Afterwards, a batch of the ballot `fence` is decided or never will be.
     pub(super) async fn begin(
         coordinator: &'a Coordinator,
         placement: &'a SlotPlacement,
         leadership: &'a mut Leadership,
-        resolves_proposal: bool,
+        fence: Option<BallotNumber>,
     ) -> Result<Self, BallotError> {
+        match Self::take_over(coordinator, placement, leadership, fence).await? {
+            (leader, None) => Ok(leader),
+            (_, Some(condition)) => Err(BallotError::InDoubt(condition)),
+        }
+    }
+
+    /// Continues the ballot that was kept while the caller held the slot's lock.
+    pub(super) fn resume(
+        coordinator: &'a Coordinator,
+        placement: &'a SlotPlacement,
+        leadership: &'a mut Leadership,
+    ) -> Result<Self, BallotError> {
+        let proposer = leadership.proposer.take().ok_or(BallotError::Overtaken)?;
+        Ok(Self { coordinator, placement, leadership, proposer })
+    }
+
+    /// Reads a key as it is once no batch of the ballot `fence` can be decided any more. It works while the slot has an intent in doubt.
+    pub(super) async fn read_after(
+        coordinator: &'a Coordinator,
+        placement: &'a SlotPlacement,
+        leadership: &'a mut Leadership,
+        fence: BallotNumber,
+        key: Bytes,
+    ) -> Result<Object, BallotError> {
+        let fence = Some(fence).filter(|_| !fault_injection::is("home-unfenced"));
+        let (mut leader, doubt) = Self::take_over(coordinator, placement, leadership, fence).await?;
+        if doubt.is_some() {
+            leader.proposer.resolve(None);
+            let Step::Prepared(_) = leader.ask().await? else { return Err(unexpected_step()) };
+        }
+        let (_, object) = leader.read(BTreeSet::from([key])).await?.pop().ok_or_else(unexpected_step)?;
+        if doubt.is_none() {
+            leader.keep_ballot();
+        }
+        Ok(object)
+    }
+
+    /// Also returns the condition of an intent that it has found, if the outcome is unknown here.
+    async fn take_over(
+        coordinator: &'a Coordinator,
+        placement: &'a SlotPlacement,
+        leadership: &'a mut Leadership,
+        fence: Option<BallotNumber>,
+    ) -> Result<(Self, Option<Condition>), BallotError> {
         let replica = &coordinator.parts.replica;
         replica.prefetch_record(placement.slot).await;
         let failed_commits = replica.after_failures().await;
@@ -64,14 +111,27 @@ impl<'a> Leader<'a> {
             && leadership.failed_commits == failed_commits
             // Else another leader has taken over, and what is proposed in this ballot is lost.
             && promised <= proposer.ballot()
+            && fence.is_none_or(|fence| proposer.has_fenced(fence))
         {
-            return Ok(Self { coordinator, placement, leadership, proposer });
+            return Ok((Self { coordinator, placement, leadership, proposer }, None));
         }
         leadership.failed_commits = failed_commits;
-        leadership.highest = BallotNumber::above(leadership.highest.max(promised), replica.transaction_actor());
-        let proposer = Box::new(Proposer::take_over(placement.lists(), leadership.highest, resolves_proposal));
+        let highest = leadership.highest.max(promised).max(fence.unwrap_or_default());
+        leadership.highest = BallotNumber::above(highest, replica.transaction_actor());
+        let proposer = Box::new(Proposer::take_over(placement.lists(), leadership.highest, fence.is_some()));
         let mut leader = Self { coordinator, placement, leadership, proposer };
-        match leader.ask().await? {
+        let mut step = leader.ask().await?;
+        if let Step::InDoubt(condition) = step {
+            let Some(is_committed) = coordinator.known_outcome(condition).await else {
+                return Ok((leader, Some(condition)));
+            };
+            coordinator.parts.slots.statistics.resolved_intents.inc();
+            step = match leader.proposer.resolve(Some(is_committed)).ok_or_else(unexpected_step)? {
+                Step::Ask => leader.ask().await?,
+                step => step,
+            };
+        }
+        match step {
             Step::TookOver => {}
             Step::Decided(batch, items) => {
                 replica.prefetch(items.iter().map(|item| &item.key)).await;
@@ -80,7 +140,7 @@ impl<'a> Leader<'a> {
             _ => return Err(unexpected_step()),
         }
         leader.leadership.answered_at = Some(Instant::now());
-        Ok(leader)
+        Ok((leader, None))
     }
 
     /// Keeps the ballot for the next batch.
@@ -88,9 +148,13 @@ impl<'a> Leader<'a> {
         (self.leadership.proposer, self.leadership.answered_at) = (Some(self.proposer), Some(Instant::now()));
     }
 
+    pub(super) fn ballot(&self) -> BallotNumber {
+        self.proposer.ballot()
+    }
+
     /// The actor of all that is written in the ballot.
     pub(super) fn actor(&self) -> Actor {
-        self.proposer.ballot().actor
+        self.ballot().actor
     }
 
     /// Whether a batch may be computed from what this node has. Nodes of level 1 cannot answer such proposals.
@@ -128,6 +192,12 @@ impl<'a> Leader<'a> {
         Ok(objects)
     }
 
+    /// Confirms with a quorum that no higher ballot has been promised.
+    pub(super) async fn confirm(&mut self) -> Result<(), BallotError> {
+        self.proposer.read(Vec::new());
+        self.ask().await.map(drop)
+    }
+
     /// Proposes a batch, and applies it once a quorum has accepted it. `own_hashes`: hashes of the keys that it was computed from, if those are
     /// this node's copies. `replicas`: how many must have it, if more than a quorum.
     pub(super) async fn decide(
@@ -136,25 +206,66 @@ impl<'a> Leader<'a> {
         own_hashes: Option<Vec<(Bytes, u64)>>,
         replicas: usize,
     ) -> Result<(), BallotError> {
-        let replica = &self.coordinator.parts.replica;
-        replica.prefetch(items.iter().map(|item| &item.key).chain(self.proposer.keys_before())).await;
-        // For holders that have not accepted the batch before this one.
-        let previous_writes = self.proposer.keys_before().iter().map(|key| Ok(replica.own_copy(key)?.item));
-        let previous_writes = previous_writes.collect::<Result<Vec<_>, ReplicaError>>()?;
-        if replica.failed_commits() != self.leadership.failed_commits {
-            // It may not be part of what was read just now.
-            return Err(BallotError::Overtaken);
-        }
+        let previous_writes = self.previous_writes(&items).await?;
         match own_hashes.zip(self.placement.installed.me) {
             Some((keys, me)) => self.proposer.propose_from_own(me, keys, items, previous_writes),
             None => self.proposer.propose(items, previous_writes, replicas),
         };
-        let Step::Decided(batch, items) = self.ask().await? else { return Err(unexpected_step()) };
+        let step = self.ask().await?;
+        self.finish(step).await
+    }
+
+    /// Has a quorum accept an intent. `replicas`: how many must have it, if more than a quorum.
+    pub(super) async fn prepare(
+        mut self,
+        items: Vec<Item>,
+        condition: Condition,
+        replicas: usize,
+    ) -> Result<Prepared, BallotError> {
+        let previous_writes = self.previous_writes(&items).await?;
+        self.proposer.prepare(items, previous_writes, replicas, condition);
+        let Step::Prepared(intent) = self.ask().await? else { return Err(unexpected_step()) };
+        let (replica, slot) = (&self.coordinator.parts.replica, self.placement.slot);
+        // The attempt may commit from now on, and reads here wait only for an intent that this node has.
+        if replica.undecided_batch(slot)? != Some(intent) && !fault_injection::is("lease-kept") {
+            replica.read_leases.drop(slot);
+        }
+        Ok(Prepared(self.proposer))
+    }
+
+    /// Applies an intent whose attempt has committed.
+    pub(super) async fn commit(
+        coordinator: &'a Coordinator,
+        placement: &'a SlotPlacement,
+        leadership: &'a mut Leadership,
+        Prepared(mut proposer): Prepared,
+    ) -> Result<(), BallotError> {
+        let step = proposer.commit().ok_or_else(unexpected_step)?;
+        Self { coordinator, placement, leadership, proposer }.finish(step).await
+    }
+
+    /// Applies a batch that has just been decided, and keeps the ballot.
+    async fn finish(self, step: Step) -> Result<(), BallotError> {
+        let Step::Decided(batch, items) = step else { return Err(unexpected_step()) };
         // Else what this node has is no base for another batch.
         if self.apply(batch, items).await.is_ok() {
             self.keep_ballot();
         }
         Ok(())
+    }
+
+    /// The current objects of the keys of the last batch, for replicas that have not accepted it. `items`: those of the next batch.
+    async fn previous_writes(&self, items: &[Item]) -> Result<Vec<Item>, BallotError> {
+        let replica = &self.coordinator.parts.replica;
+        replica.prefetch(items.iter().map(|item| &item.key).chain(self.proposer.keys_before())).await;
+        let writes = self.proposer.keys_before().iter().map(|key| Ok(replica.own_copy(key)?.item));
+        let writes = writes.collect::<Result<Vec<_>, ReplicaError>>()?;
+        // After a failed commit, the last batch may be missing in what was read.
+        if replica.failed_commits() == self.leadership.failed_commits {
+            Ok(writes)
+        } else {
+            Err(BallotError::Overtaken)
+        }
     }
 
     async fn ask(&mut self) -> Result<Step, BallotError> {

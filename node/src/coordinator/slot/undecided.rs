@@ -6,11 +6,14 @@ use crate::coordinator::attempt::{AttemptError, BallotError};
 use crate::coordinator::{Coordinator, RequestError};
 use crate::replica::slot_token;
 use dynamo::transaction::{BallotNumber, BatchId};
+use futures::StreamExt;
 use std::collections::HashMap;
 use std::time::Duration;
 
 /// Pause between two looks at what is undecided.
 const UNDECIDED_PAUSE: Duration = Duration::from_millis(500);
+/// Maximum number of slots that are [concluded](Coordinator::conclude) at a time.
+pub(in crate::coordinator) const CONCLUDED_AT_ONCE: usize = 64;
 
 impl Coordinator {
     /// Has a batch decided on a slot by the lists since that epoch, unless one was.
@@ -22,7 +25,7 @@ impl Coordinator {
         let is_done = || self.parts.replica.is_decided_since(slot, placement_epoch);
         let mut overtaken = 0;
         while !is_done()? {
-            let mut leadership = self.slot(slot).leadership.lock().await;
+            let mut guard = self.slot(slot).lock.lock().await;
             // The batch before may have done it.
             if is_done()? {
                 break;
@@ -32,22 +35,33 @@ impl Coordinator {
                 self.slot_placement(slot, false)?.filter(|placement| placement.placement_epoch == placement_epoch);
             let placement = placement.ok_or(AttemptError::Retry)?;
             // Taking over does it.
-            leadership.proposer = None;
-            match Leader::begin(self, &placement, &mut leadership, true).await {
-                Ok(leader) => {
-                    leader.keep_ballot();
-                    return Ok(());
-                }
-                Err(BallotError::Overtaken | BallotError::Differs) => {
-                    drop(leadership);
+            guard.leadership.proposer = None;
+            let any_ballot = Some(BallotNumber::default());
+            let taken_over = Leader::begin(self, &placement, &mut guard.leadership, any_ballot).await;
+            let Err(error) = taken_over.map(Leader::keep_ballot) else { break };
+            drop(guard);
+            match error {
+                BallotError::InDoubt(condition) => Box::pin(self.learn_outcome(condition)).await?,
+                BallotError::Overtaken | BallotError::Differs | BallotError::Blocked(_) => {
                     overtaken += 1;
                     pause_after(overtaken).await;
                 }
-                Err(BallotError::DiskFull { why, .. }) => return Err(RequestError::DiskFull(why).into()),
-                Err(BallotError::Failed(error)) => return Err(error),
+                BallotError::DiskFull { why, .. } => return Err(RequestError::DiskFull(why).into()),
+                BallotError::Failed(error) => return Err(error),
             }
         }
         Ok(())
+    }
+
+    /// Tries to decide the undecided batches of some slots.
+    pub(super) async fn conclude_all(&self, slots: Vec<u16>) {
+        let Ok(installed) = &self.installed() else { return };
+        let conclude = |slot| async move {
+            let placement_epoch = installed.view.placement_epoch(slot_token(slot));
+            let concluded = self.in_time(self.conclude(slot, placement_epoch)).await;
+            tracing::debug!(slot, ?concluded, "recovering an undecided batch");
+        };
+        futures::stream::iter(slots).for_each_concurrent(CONCLUDED_AT_ONCE, conclude).await;
     }
 }
 
@@ -58,7 +72,7 @@ pub async fn recover_pending_transactions(coordinator: Coordinator) {
     loop {
         tokio::time::sleep(UNDECIDED_PAUSE).await;
         let Some(installed) = coordinator.parts.ring.load() else { continue };
-        let mut now = HashMap::new();
+        let (mut now, mut overdue) = (HashMap::new(), Vec::new());
         for (slot, batch) in coordinator.parts.replica.undecided() {
             let Ok(promised) = coordinator.parts.replica.promised(slot) else { continue };
             // A newer promise says that another leader is deciding it.
@@ -67,14 +81,13 @@ pub async fn recover_pending_transactions(coordinator: Coordinator) {
             let rank = preference_list(&installed, slot).iter().position(|&member| installed.me == Some(member));
             // One after the other, so that holders do not overtake each other.
             if rank.is_some_and(|rank| looks > 2 * rank + 1) {
-                let placement_epoch = installed.view.placement_epoch(slot_token(slot));
-                let concluded = coordinator.in_time(coordinator.conclude(slot, placement_epoch)).await;
-                tracing::debug!(slot, ?concluded, "deciding what was left undecided");
+                overdue.push(slot);
             } else if rank.is_none() {
                 let _ = coordinator.parts.replica.forget_transactions(slot).await;
             }
             now.insert(slot, (state, looks));
         }
+        coordinator.conclude_all(overdue).await;
         before = now;
     }
 }

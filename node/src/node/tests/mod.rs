@@ -235,6 +235,7 @@ impl Holder {
             items: keys.iter().map(item).collect(),
             previous: None,
             before: Vec::new(),
+            condition: None,
         };
         assert!(is_stored(&self.ask(ballot(keys[0], &Message::Accept(proposal))).await));
         id

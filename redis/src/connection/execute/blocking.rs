@@ -22,6 +22,7 @@ use crate::state::server::Server;
 use crate::store::{Awaited, Consistency, KeyValue, PlaceInLine};
 use bytes::Bytes;
 use dynamo::object::Kind;
+use dynamo::token::slot;
 use futures::future::BoxFuture;
 use std::slice::from_mut;
 use std::time::Duration;
@@ -53,18 +54,32 @@ pub(super) async fn wait(server: &Server, client: &Client, command: &mut Command
     let keys_max = if matches!(spec.id, Id::Blmove | Id::Brpoplpush) { 1 } else { usize::MAX };
     let keys: Vec<Bytes> = spec.keys_of(arguments).take(keys_max).cloned().collect();
     let awaited = keys.iter().map(|key| Awaited { key: scope.database.stored(key), what: Bytes::new() });
-    let mut schedule = PollSchedule::new(timeout, Line::new(server, client, awaited.collect()));
+    let awaited: Vec<Awaited> = awaited.collect();
+    // A pop from one of several slots is a transaction on that slot only, and does not lock the empty ones.
+    let pops_from_one =
+        awaited.iter().any(|other| slot(&other.key) != slot(&awaited[0].key)) && !server.refuses_cross_slot();
+    let mut schedule = PollSchedule::new(timeout, Line::new(server, client, awaited));
     loop {
         let store = Store::new(&*server.store, schedule.scope_of_look(scope));
-        if schedule.is_called || any_holds(&store, &keys, None).await? {
+        let key = match schedule.is_called && !pops_from_one {
+            true => keys.first(),
+            false => first_holding(&store, &keys, None).await?,
+        };
+        if let Some(key) = key {
             if !schedule.may_take(client) {
                 return schedule.over(client);
             }
-            if let Some(reply) = taken(look(server, command, schedule.turn()).await)? {
+            let narrowed = pops_from_one.then(|| with_only_key(spec, &command.arguments, keys.len(), key));
+            let all = narrowed.map(|narrowed| std::mem::replace(&mut command.arguments, narrowed));
+            let reply = look(server, command, schedule.turn()).await;
+            if let Some(all) = all {
+                command.arguments = all;
+            }
+            if let Some(reply) = taken(reply)? {
                 // While it waits, a key may come to hold something else. Or what it waits for does not fit where it is moved to.
                 let is_of_another_kind = matches!(&reply, Reply::Error(text) if text.starts_with("WRONGTYPE"));
                 if !(is_of_another_kind && schedule.has_waited())
-                    || any_holds(&store, &keys, Some(awaited_kind(spec))).await?
+                    || first_holding(&store, &keys, Some(awaited_kind(spec))).await?.is_some()
                 {
                     return Ok(reply);
                 }
@@ -76,15 +91,29 @@ pub(super) async fn wait(server: &Server, client: &Client, command: &mut Command
     }
 }
 
-/// Whether one of the keys holds something, of this kind if there is one.
-async fn any_holds(store: &Store<'_>, keys: &[Bytes], kind: Option<Kind>) -> Result<bool, CommandError> {
+/// The first of some keys that holds a value, of this kind if there is one.
+async fn first_holding<'k>(
+    store: &Store<'_>,
+    keys: &'k [Bytes],
+    kind: Option<Kind>,
+) -> Result<Option<&'k Bytes>, CommandError> {
     for key in keys {
         let found = store.read(key).await?;
         if found.visible().is_some_and(|visible| kind.is_none_or(|kind| visible.kind == kind)) {
-            return Ok(true);
+            return Ok(Some(key));
         }
     }
-    Ok(false)
+    Ok(None)
+}
+
+/// The arguments of a blocking pop that names `count` keys, with one key in their place.
+fn with_only_key(spec: &Spec, arguments: &[Bytes], count: usize, key: &Bytes) -> Vec<Bytes> {
+    match spec.id {
+        Id::Blmpop | Id::Bzmpop => {
+            [&arguments[..2], &[Bytes::from_static(b"1"), key.clone()], &arguments[3 + count..]].concat()
+        }
+        _ => [&arguments[..1], std::slice::from_ref(key), &arguments[1 + count..]].concat(),
+    }
 }
 
 async fn look(server: &Server, command: &mut Command, turn: Option<PlaceInLine>) -> Result<Reply, CommandError> {

@@ -1,19 +1,18 @@
-//! Commands whose keys are read and written in one step, or not at all: as a program that the leader of their hash slot runs.
+//! Commands that read and write their keys atomically: as a program that the leader of one of their hash slots executes.
 
 use super::per_key;
-use crate::catalogue::table::Id;
+use crate::catalogue::table::{Access, Id, Plan};
 use crate::clients::memory::Held;
+use crate::commands::dispatch;
+use crate::commands::scan::{self, ScanOptions};
 use crate::commands::store::{ATTEMPTS_MAX, Store, read_strictly};
-use crate::commands::{dispatch, scan};
-use crate::config::CrossSlotTransactions;
 use crate::connection::memory::{RETRY_INTERVAL, WAIT_DIVISOR};
 use crate::database::Database;
 use crate::protocol::error::CommandError;
 use crate::protocol::reply::Reply;
 use crate::state::command::Command;
 use crate::state::server::Server;
-use crate::store::{Consistency, Programs, Ran, RequestError, Snapshot};
-use crate::transaction::across_slots::placeholder_actor;
+use crate::store::{Consistency, Programs, Ran, RequestError, Snapshot, placeholder_actor};
 use crate::transaction::messages::{self, Answer, Listing, Program, Watched};
 use crate::transaction::program::state_hash;
 use crate::transaction::scripts;
@@ -52,7 +51,7 @@ pub(super) fn fail(commands: &mut [Command], error: &CommandError) {
     commands.iter_mut().for_each(|command| command.outcome = Some(Err(error.clone())));
 }
 
-/// Carries out those commands on one slot that were not yet. Returns whether they are now: none is if a watched key has changed.
+/// Executes the unanswered commands as one program. `false`: a watched key has changed, and none was executed.
 pub(super) async fn in_one_step(
     server: &Server,
     commands: &mut [Command],
@@ -63,9 +62,21 @@ pub(super) async fn in_one_step(
     if !watched.is_empty() && commands.iter().any(loads) && !are_unchanged(server, &watched).await? {
         return Ok(false);
     }
-    let keys = stored_keys(commands, &watched).unwrap_or_default();
+    let mut keys = stored_keys(commands, &watched).unwrap_or_default();
+    let is_atomic = server.is_atomic_across_slots();
+    match commands {
+        // The wait queue of a blocked client is at the leader of its source.
+        [waiting @ Command { plan: Plan::Wait, .. }] if watched.is_empty() => {
+            keys = waiting.stored_keys().unwrap_or_default();
+        }
+        _ if is_atomic && !are_of_one_slot(&keys) => server.home_slots.choose(&mut keys, server.store.now_ms()),
+        _ => {}
+    }
+    let only_reads =
+        commands.iter().all(|command| command.outcome.is_some() || command.spec.access == Access::Read);
     let scope = commands.last().map(|command| command.scope).unwrap_or_default();
-    let mut program = Program { protocol: scope.protocol.number(), watched, ..Program::default() };
+    let mut program =
+        Program { protocol: scope.protocol.number(), watched, several_slots: is_atomic, ..Program::default() };
     let script = commands.iter().find(|command| command.spec.group == "scripting");
     program.user = script.map(user_of).unwrap_or_default();
     let user = script.and_then(|script| script.user.clone());
@@ -96,7 +107,8 @@ pub(super) async fn in_one_step(
     }
     let mut replies = Vec::new().into_iter();
     if !(program.commands.is_empty() && program.watched.is_empty()) {
-        let mut answer = run_program(server, program, keys, scope.consistency, user.as_deref()).await?;
+        let mut answer =
+            run_program(server, program, keys, scope.consistency, user.as_deref(), only_reads).await?;
         answer.publish(&*server.store).await;
         if answer.changed {
             return Ok(false);
@@ -163,6 +175,7 @@ async fn run_program(
     mut keys: Vec<Bytes>,
     consistency: Consistency,
     user: Option<&User>,
+    only_reads: bool,
 ) -> Result<Answer, CommandError> {
     program.seed = rand::random();
     program.tells_events = server.broker.events.is_any();
@@ -186,8 +199,12 @@ async fn run_program(
                     continue;
                 }
             }
-        } else if are_of_one_slot(&keys) {
+        } else if only_reads && program.several_slots && !are_of_one_slot(&keys) {
+            Answer::read(server.store.read_atomically(keys.clone(), encoded, consistency).await?)?
+        } else if program.several_slots || are_of_one_slot(&keys) {
             Answer::read(server.store.transact(keys.clone(), encoded, consistency).await?)?
+        } else if server.refuses_cross_slot() {
+            return Err(CommandError::CrossSlot);
         } else {
             server.across_slots.run(program.clone(), keys.clone(), consistency).await?
         };
@@ -196,20 +213,29 @@ async fn run_program(
         }
         keys.extend(answer.elsewhere);
         for listing in answer.unlisted {
-            program.listings.push(list(server, listing, user).await?);
+            let listings =
+                if listing.is_complete() { &mut program.listings } else { &mut program.partial_listings };
+            listings.push(list(server, listing, user).await?);
         }
     }
     Err(CommandError::Contended)
 }
 
-/// Finds the keys that a script asks for by a pattern. They are of all slots, so it is not one step with what follows.
+/// Finds the keys that a script asks for by a pattern. The listing is not part of the transaction.
 async fn list(server: &Server, listing: Listing, user: Option<&User>) -> Result<Listing, CommandError> {
-    if server.store.limits().redis.cross_slot_transactions == CrossSlotTransactions::Refuse {
+    if server.refuses_cross_slot() {
         return Err(CommandError::CrossSlot);
     }
     let database = Database::numbered(listing.database).unwrap_or_default();
     let store = Store { user, ..Store::of(&*server.store, database) };
-    Ok(Listing { keys: scan::matching(&store, &listing.pattern).await?, ..listing })
+    let (keys, next) = match usize::try_from(listing.count).unwrap_or(usize::MAX).min(scan::COUNT_MAX) {
+        0 => (scan::matching(&store, &listing.pattern, listing.cursor).await?, 0),
+        count => {
+            let options = ScanOptions { pattern: Some(&listing.pattern), count, kind: None };
+            scan::scan_page(&store, listing.cursor, &options).await?
+        }
+    };
+    Ok(Listing { keys, next, ..listing })
 }
 
 /// Whether watched keys are what they were.

@@ -1,10 +1,11 @@
 //! `WATCH` and `EXEC`.
 //!
-//! Over several hash slots there is no one step: then neighbours on one slot are carried out together, one group after the other, or all
-//! are refused, as the cluster says.
+//! An `EXEC` is one transaction if its keys are in one hash slot. Over several slots that depends on [`CrossSlotTransactions`]. Otherwise it
+//! executes slot by slot: consecutive commands on one slot are one transaction.
 
 use super::program::{are_of_one_slot, are_unchanged, fail, in_one_step, stored_keys};
 use super::run_without_blocking;
+use crate::catalogue::table::Access;
 use crate::commands::store::read_strictly;
 use crate::config::CrossSlotTransactions;
 use crate::database::Database;
@@ -12,13 +13,21 @@ use crate::protocol::error::CommandError;
 use crate::protocol::reply::Reply;
 use crate::state::command::{Command, Transaction};
 use crate::state::server::Server;
+use crate::store::{RequestError, WRITTEN_BYTES_MAX};
 use crate::transaction::messages::Watched;
 use crate::transaction::program::state_hash;
 use bytes::Bytes;
 use dynamo::token::slot;
+use std::collections::HashSet;
+use std::sync::atomic::Ordering::Relaxed;
 
-/// `WATCH key [key …]`: notes what the keys are now, but for those that are watched already. It is asked of a majority, as a
-/// transaction does.
+/// An `EXEC` without `WATCH` that has more keys executes slot by slot: it might not commit within the request timeout.
+const ATOMIC_KEYS_MAX: usize = 5000;
+/// Above either of these it also does so if it gets no locks or no memory in time. A smaller one fails instead.
+const BULK_KEYS: usize = 64;
+const BULK_BYTES: usize = 1 << 20;
+
+/// `WATCH key [key …]`: records the state of the keys that are not watched yet. It reads from a majority, as a transaction does.
 pub(super) async fn watch(server: &Server, command: &Command) -> Result<Reply, CommandError> {
     let database = command.scope.database;
     for key in &command.arguments[1..] {
@@ -31,7 +40,7 @@ pub(super) async fn watch(server: &Server, command: &Command) -> Result<Reply, C
     Ok(Reply::OK)
 }
 
-/// `EXEC`: carries out what was kept since MULTI and needs the store. The connection answers the rest if this has taken place.
+/// `EXEC`: executes the queued commands that need the store. The connection answers the others once this has committed.
 pub(super) async fn exec(server: &Server, command: &mut Command) -> Result<Reply, CommandError> {
     let transaction = command.transaction.as_deref_mut();
     let Transaction { commands, watched } = transaction.ok_or(CommandError::Fixed("ERR EXEC without MULTI"))?;
@@ -40,40 +49,109 @@ pub(super) async fn exec(server: &Server, command: &mut Command) -> Result<Reply
             .map(|state| Watched { key: database.stored(key), state, by_content: false })
             .ok_or(CommandError::Fixed("EXECABORT Transaction discarded because a watched key could not be read."))
     };
-    let mut watched: Vec<Watched> = watched.lock().iter().map(state).collect::<Result<_, _>>()?;
-    match stored_keys(commands, &watched) {
-        Some(keys) if keys.is_empty() => {}
-        Some(keys) if are_of_one_slot(&keys) => {
-            let is_done = in_one_step(server, commands, watched).await?;
-            return Ok(if is_done { replies(commands) } else { Reply::NullArray });
+    let watched: Vec<Watched> = watched.lock().iter().map(state).collect::<Result<_, _>>()?;
+    let mode = server.cross_slot_transactions();
+    let is_executed = match stored_keys(commands, &watched) {
+        Some(keys) if keys.is_empty() && mode != CrossSlotTransactions::Atomic => {
+            slot_by_slot(server, commands, watched).await?
         }
-        _ if server.store.limits().redis.cross_slot_transactions == CrossSlotTransactions::Refuse => {
-            return Err(CommandError::CrossSlot);
+        Some(keys) if are_of_one_slot(&keys) => in_one_step(server, commands, watched).await?,
+        _ if mode == CrossSlotTransactions::Refuse => return Err(CommandError::CrossSlot),
+        Some(_) if !watched.is_empty() && server.is_atomic_across_slots() => {
+            in_one_step(server, commands, watched).await?
         }
-        // Looked at before the first command: over several slots there is no one moment.
-        _ if !are_unchanged(server, &watched).await? => return Ok(Reply::NullArray),
-        _ => {}
+        Some(keys)
+            if mode == CrossSlotTransactions::Atomic && try_atomically(server, commands, keys.len()).await? =>
+        {
+            true
+        }
+        _ => {
+            if mode == CrossSlotTransactions::Atomic {
+                server.metrics.non_atomic_execs.fetch_add(1, Relaxed);
+            }
+            slot_by_slot(server, commands, watched).await?
+        }
+    };
+    Ok(if is_executed {
+        Reply::Array(commands.iter_mut().map(Command::take_reply).collect())
+    } else {
+        Reply::NullArray
+    })
+}
+
+/// Executes commands as one transaction. `false`: they exceed its limits, and nothing was written. Client libraries wrap pipelines of any size
+/// in `MULTI`.
+async fn try_atomically(server: &Server, commands: &mut [Command], keys: usize) -> Result<bool, CommandError> {
+    let bytes: usize = commands.iter().flat_map(|command| &command.arguments).map(Bytes::len).sum();
+    if keys > ATOMIC_KEYS_MAX || bytes > WRITTEN_BYTES_MAX {
+        return Ok(false);
     }
+    match in_one_step(server, commands, Vec::new()).await {
+        Err(
+            CommandError::Text(_)
+            | CommandError::Request(RequestError::Invalid(_) | RequestError::KeyTooLong { .. }),
+        ) => Ok(false),
+        Err(CommandError::Request(RequestError::Overloaded(_))) if keys > BULK_KEYS || bytes > BULK_BYTES => {
+            Ok(false)
+        }
+        executed => executed,
+    }
+}
+
+/// Executes commands without a transaction around all of them. `false`: a watched key has changed, and nothing was written.
+///
+/// The slots of watched keys go first, each checking its keys in the transaction that writes it.
+async fn slot_by_slot(
+    server: &Server,
+    commands: &mut [Command],
+    watched: Vec<Watched>,
+) -> Result<bool, CommandError> {
+    if !are_unchanged(server, &watched).await? {
+        return Ok(false);
+    }
+    // Commands on different slots commute. None is moved past one that may touch any slot.
+    let has_one_slot = |command: &&Command| command.slot().is_some() && command.spec.group != "scripting";
+    let movable = commands.iter().take_while(|command| command.outcome.is_some() || has_one_slot(command)).count();
+    let watched_slots: HashSet<u16> = watched.iter().map(|watched| slot(&watched.key)).collect();
+    let rank = |command: &Command| command.slot().filter(|slot| watched_slots.contains(slot)).unwrap_or(u16::MAX);
+    commands[..movable].sort_by_cached_key(rank);
+    let executed = execute_groups(server, commands, watched, movable).await;
+    commands.sort_by_key(|command| command.number);
+    executed
+}
+
+/// Executes consecutive commands on one slot together. Watched keys are checked in the groups that begin within the first `checked` commands,
+/// or at the very first: later ones may find the transaction's own writes.
+async fn execute_groups(
+    server: &Server,
+    commands: &mut [Command],
+    mut watched: Vec<Watched>,
+    checked: usize,
+) -> Result<bool, CommandError> {
+    let (mut position, mut has_written) = (0, false);
     for group in commands.chunk_by_mut(|one, next| one.slot().is_some() && one.slot() == next.slot()) {
+        let is_checked = position < checked || !has_written;
+        position += group.len();
         if group[0].outcome.is_some() {
             continue;
         }
-        // Those that are watched there are looked at once more, with the first commands that are carried out.
-        let place = group[0].slot();
-        let still: Vec<Watched> = watched.extract_if(.., |watched| Some(slot(&watched.key)) == place).collect();
-        watched.clear();
+        let group_slot = group[0].slot().filter(|_| is_checked);
+        let here: Vec<Watched> =
+            watched.extract_if(.., |watched| Some(slot(&watched.key)) == group_slot).collect();
         match &mut *group {
-            alone @ [_] if still.is_empty() => run_without_blocking(server, alone).await,
-            group => match in_one_step(server, group, still).await {
+            alone @ [_] if here.is_empty() => run_without_blocking(server, alone).await,
+            group => match in_one_step(server, group, here).await {
                 Ok(true) => {}
-                Ok(false) => return Ok(Reply::NullArray),
+                Ok(false) if has_written => {
+                    let why =
+                        "a watched key has changed, and the commands on other hash slots before it were executed";
+                    return Err(RequestError::Uncertain(why.to_owned()).into());
+                }
+                Ok(false) => return Ok(false),
                 Err(error) => fail(group, &error),
             },
         }
+        has_written |= group.iter().any(|command| command.spec.access != Access::Read);
     }
-    Ok(replies(commands))
-}
-
-fn replies(commands: &mut [Command]) -> Reply {
-    Reply::Array(commands.iter_mut().map(Command::take_reply).collect())
+    Ok(true)
 }

@@ -14,20 +14,19 @@
 
 mod transfers;
 
-use super::messages::{Answer, Dated, Placed, Program, Transfer, Watched};
-use super::program::{Runner, content_hash, state_hash};
 use crate::collections::named_by;
 use crate::commands::store::{ATTEMPTS_MAX, read_strictly};
-use crate::config::CrossSlotTransactions;
 use crate::database::Database;
 use crate::protocol::error::CommandError;
 use crate::store::{
     Awaited, Consistency, HELD_BYTES_MAX, KeyValue, PlaceInLine, Programs, Ran, RequestError, Snapshot,
-    held_too_much,
+    held_too_much, placeholder_actor,
 };
+use crate::transaction::messages::{Answer, Dated, Placed, Program, Transfer, Watched};
+use crate::transaction::program::{Runner, content_hash, state_hash};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
-use dynamo::object::{Actor, By, Object};
+use dynamo::object::{By, Object};
 use dynamo::ring::LEVEL_NOTES;
 use dynamo::token::slot;
 use futures::stream::{self, StreamExt, TryStreamExt};
@@ -76,11 +75,6 @@ enum Ended {
     Writes(ByKey),
 }
 
-/// The actor of a program whose writes are not stored as they are.
-pub(crate) fn placeholder_actor() -> Actor {
-    Actor { incarnation: 0, birth: rand::random() }
-}
-
 impl AcrossSlots {
     /// Over a store.
     #[must_use]
@@ -97,9 +91,6 @@ impl AcrossSlots {
         keys: Vec<Bytes>,
         consistency: Consistency,
     ) -> Result<Answer, CommandError> {
-        if self.store.limits().redis.cross_slot_transactions == CrossSlotTransactions::Refuse {
-            return Err(CommandError::CrossSlot);
-        }
         let transfer = Transfer::of(&program, self.store.unique_number());
         let protocol = program.protocol;
         match (Box::pin(self.run_here(program, keys, consistency, transfer.is_none())).await?, transfer) {
@@ -292,8 +283,7 @@ impl AcrossSlots {
         }
         for (number, written) in slots {
             let here = before.iter().filter(|(key, _)| slot(key) == number);
-            let watched: Vec<Watched> =
-                here.map(|(key, object)| self.watched(key.clone(), object, done.now_ms)).collect();
+            let watched: Vec<Watched> = here.map(|(key, object)| self.watched(key.clone(), object)).collect();
             let mut keys: Vec<Bytes> = watched.iter().map(|watched| watched.key.clone()).collect();
             if !self.store_if_unchanged(watched, before, &written, done).await? {
                 if done.slots.is_empty() {
@@ -340,19 +330,20 @@ impl AcrossSlots {
                 return Err(STORED_IN_PART);
             }
             watched.push(match date {
-                Some(_) => Watched { key, state: state_hash(&object, done.now_ms), by_content: false },
-                None => self.watched(key, &object, done.now_ms),
+                Some(_) => Watched { key, state: state_hash(&object, self.store.now_ms()), by_content: false },
+                None => self.watched(key, &object),
             });
         }
         Ok(Some((watched, written)))
     }
 
     /// What a key is to hold still. When it was written is no matter, as far as all nodes know that: what is remembered of deleted keys goes
-    /// at any time.
-    fn watched(&self, key: Bytes, object: &Object, now_ms: u64) -> Watched {
+    /// at any time. The state is that of the current time, which the slot's leader uses too: a key that has expired while the program ran has not
+    /// changed.
+    fn watched(&self, key: Bytes, object: &Object) -> Watched {
         let by_content = self.store.level() >= LEVEL_NOTES;
         let hash = if by_content { content_hash } else { state_hash };
-        Watched { key, state: hash(object, now_ms), by_content }
+        Watched { key, state: hash(object, self.store.now_ms()), by_content }
     }
 
     /// Stores objects of one slot in one step, unless one of the watched keys is not what it was, or something that was read has been flushed.

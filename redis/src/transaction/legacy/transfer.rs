@@ -16,9 +16,6 @@
 //!
 //! Here is what each step does, at the leader of its slot. `across_slots/transfers.rs` asks for one after the other.
 
-use super::command::{block_on, found};
-use super::messages::{Program, Step, Transfer};
-use super::snapshot_store::SnapshotStore;
 use crate::catalogue::events::events;
 use crate::catalogue::table::Id;
 use crate::collections::in_slot;
@@ -28,6 +25,9 @@ use crate::database::Database;
 use crate::protocol::error::CommandError;
 use crate::protocol::reply::{Protocol, Reply};
 use crate::store::{KeyValue, RequestError};
+use crate::transaction::command::{block_on, found};
+use crate::transaction::messages::{Program, Step, Transfer};
+use crate::transaction::snapshot_store::SnapshotStore;
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::Object;
@@ -186,7 +186,7 @@ impl Transfer {
     }
 
     /// Whether its step writes to the slot of a key.
-    pub(super) fn writes_to(&self, key: &[u8]) -> bool {
+    pub(in crate::transaction) fn writes_to(&self, key: &[u8]) -> bool {
         let place = self.moved().map(|moved| match self.step() {
             Step::Put => slot(&moved.target()),
             Step::Take | Step::GiveBack => slot(&moved.source()),
@@ -238,7 +238,7 @@ impl Moved<'_> {
 }
 
 /// Carries out a step over the keys that were read.
-pub(super) fn run(store: &SnapshotStore, transfer: &Transfer) -> Result<Reply, CommandError> {
+pub(in crate::transaction) fn run(store: &SnapshotStore, transfer: &Transfer) -> Result<Reply, CommandError> {
     let moved = transfer.moved()?;
     let (source, target) = (Store::of(store, moved.from.0), Store::of(store, moved.to.0));
     let (source, target) = ((&source, moved.from.1), (&target, moved.to.1));
@@ -344,7 +344,7 @@ pub(super) fn uncertain(why: impl Display) -> CommandError {
 mod tests {
     use super::*;
     use crate::store::{Objects, Programs, Ran, Snapshot};
-    use crate::transaction::across_slots::ByKey;
+    use crate::transaction::legacy::across_slots::ByKey;
     use crate::transaction::messages::{Answer, Command, Placed};
     use crate::transaction::program::Runner;
     use dynamo::object::{Actor, By};

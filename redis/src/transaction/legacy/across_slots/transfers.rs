@@ -1,6 +1,6 @@
-//! Takes a [transfer](crate::transaction::transfer) through its steps: at the node that was asked, or at one that has found its note.
+//! Takes a [transfer](crate::transaction::legacy::transfer) through its steps: at the node that was asked, or at one that has found its note.
 
-use super::{AcrossSlots, ByKey, placeholder_actor};
+use super::{AcrossSlots, ByKey};
 use crate::broker::events::KeyEvent;
 use crate::catalogue::table::Id;
 use crate::collections::{in_slot, is_page};
@@ -8,10 +8,10 @@ use crate::commands::store::{ATTEMPTS_MAX, read_strictly};
 use crate::database::Database;
 use crate::protocol::error::CommandError;
 use crate::protocol::reply::{Protocol, Reply};
-use crate::store::{Consistency, HELD_BYTES_MAX, KeyValue, RequestError};
-use crate::transaction::backups::Backups;
+use crate::store::{Consistency, HELD_BYTES_MAX, KeyValue, RequestError, placeholder_actor};
+use crate::transaction::legacy::backups::Backups;
+use crate::transaction::legacy::transfer::{Hidden, LATE_MS, UNREADABLE, did_something, kept, uncertain};
 use crate::transaction::messages::{Answer, Placed, Program, Step, Transfer};
-use crate::transaction::transfer::{Hidden, LATE_MS, UNREADABLE, did_something, kept, uncertain};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::{Object, Payload, Value, stored_string};

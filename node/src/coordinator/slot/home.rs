@@ -1,0 +1,287 @@
+//! The home slot's side of a transaction over several slots: the coordinator of a two-phase commit. `participant.rs` is the other side.
+//!
+//! An *attempt* is one try to execute and commit a batch. It locks the other slots at their leaders as it reads them, has each prepare an
+//! intent, and reports the outcome. All slots that one node leads share a request.
+
+use super::lock::Age;
+use super::queue::QueuedTransaction;
+use crate::coordinator::Coordinator;
+use crate::coordinator::attempt::Blocked;
+use crate::coordinator::forward::from_failure;
+use crate::coordinator::get::{decode, undecodable};
+use crate::fault_injection;
+use crate::peers::PeerError;
+use annulus_proto::v1::attempt::{Confirm, Lock, Outcome, Prepare, Step};
+use annulus_proto::v1::attempt_reply::{Refusal, slot::Found};
+use annulus_proto::v1::{Attempt, AttemptReply, KeyObject, reply, request::Operation};
+use annulus_redis::store::HELD_BYTES_MAX;
+use bytes::Bytes;
+use dynamo::hlc::Hlc;
+use dynamo::object::{Actor, Object};
+use dynamo::preference::MemberIndex;
+use dynamo::token::slot;
+use dynamo::transaction::{Condition, Item};
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+use tokio::time::{Instant, timeout_at};
+
+/// How long the first attempt waits for locks, and so delays the home slot. It doubles with each retry.
+const LOCK_TIMEOUT: Duration = Duration::from_millis(100);
+const LOCK_TIMEOUT_DOUBLINGS_MAX: u32 = 5;
+/// Added to that for each slot of a request.
+const LOCK_TIMEOUT_PER_SLOT: Duration = Duration::from_millis(1);
+
+/// The other slots of one attempt. Dropping it releases them.
+pub(super) struct Locks<'a> {
+    coordinator: &'a Coordinator,
+    id: u64,
+    age: Age,
+    lock_timeout: Duration,
+    deadline: Instant,
+    /// The node that is asked for each slot.
+    leaders: BTreeMap<u16, MemberIndex>,
+    /// The nodes that were sent a request, and no outcome yet.
+    participants: BTreeSet<MemberIndex>,
+    /// The size of the objects that the current execution has read.
+    pub(super) read_bytes: usize,
+    /// What participants will be told.
+    pub(super) outcome: Outcome,
+}
+
+/// Keys of other slots, as read under their locks.
+#[derive(Default)]
+pub(super) struct Locked {
+    pub(super) objects: Vec<(Bytes, Object)>,
+    /// The actor that writes the keys of each slot: that of its leader's ballot.
+    pub(super) actors: Vec<(u16, Actor)>,
+    /// The latest of the leaders' clocks before they read. An actor's timestamps must not go back, whichever home slot uses it.
+    pub(super) clock: Hlc,
+}
+
+impl<'a> Locks<'a> {
+    /// An attempt that holds no other slot yet. The caller holds the lock of the home slot.
+    pub(super) fn new(coordinator: &'a Coordinator, home: u16, requests: &[QueuedTransaction]) -> Self {
+        let since_ms = requests.iter().map(|request| request.since_ms).min().unwrap_or_default();
+        let retries = requests.iter().map(|request| request.retries).max().unwrap_or_default();
+        Self {
+            coordinator,
+            id: rand::random(),
+            age: Age { since_ms, home },
+            lock_timeout: LOCK_TIMEOUT * (1 << retries.min(LOCK_TIMEOUT_DOUBLINGS_MAX)),
+            deadline: requests.iter().map(|request| request.deadline).min().unwrap_or_else(Instant::now),
+            leaders: BTreeMap::new(),
+            participants: BTreeSet::new(),
+            read_bytes: 0,
+            outcome: Outcome::Aborted,
+        }
+    }
+
+    pub(super) fn home(&self) -> u16 {
+        self.age.home
+    }
+
+    /// The number of other slots.
+    pub(super) fn len(&self) -> usize {
+        self.leaders.len()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.leaders.is_empty()
+    }
+
+    /// Locks the slots of keys, unless the attempt holds them already, and reads the keys.
+    pub(super) async fn read(&mut self, keys: BTreeSet<Bytes>) -> Result<Locked, Blocked> {
+        let mut wanted: BTreeMap<u16, Vec<Bytes>> = BTreeMap::new();
+        keys.into_iter().for_each(|key| wanted.entry(slot(&key)).or_default().push(key));
+        for &slot in wanted.keys() {
+            if !self.leaders.contains_key(&slot) {
+                let leader = self.coordinator.leader_of(slot).map_err(|error| Blocked::failed([slot], error))?;
+                self.leaders.insert(slot, leader);
+            }
+        }
+        self.coordinator.slot(self.age.home).lock.set_age(Some(self.age));
+        let (mut locked, mut bytes_left) = (Locked::default(), HELD_BYTES_MAX.saturating_sub(self.read_bytes));
+        // Each slot gets a share, which bounds the memory for replies. A larger one reports its size, and is asked again.
+        let mut slot_bytes_max = bytes_left / wanted.len().max(1);
+        while !wanted.is_empty() {
+            let mut withheld_bytes = 0_usize;
+            for reply in self.lock_all(&wanted, slot_bytes_max).await? {
+                locked.clock = locked.clock.max(Hlc(reply.now));
+                for found in reply.slots {
+                    let slot = u16::try_from(found.slot).unwrap_or_default();
+                    match found.found {
+                        Some(Found::Objects(read)) => {
+                            let bytes = read.objects.iter().map(|item| item.object.len()).sum();
+                            bytes_left = bytes_left.checked_sub(bytes).ok_or(Blocked::TooLarge)?;
+                            let actor = Actor { incarnation: read.actor_incarnation, birth: read.actor_birth };
+                            locked.add(slot, actor, read.objects)?;
+                            wanted.remove(&slot);
+                        }
+                        Some(Found::WithheldBytes(bytes)) => {
+                            withheld_bytes = withheld_bytes.saturating_add(bytes.try_into().unwrap_or(usize::MAX));
+                        }
+                        Some(Found::StandIn(member)) => {
+                            self.leaders.insert(slot, MemberIndex(u16::try_from(member).unwrap_or_default()));
+                        }
+                        None => return Err(Blocked::retry([slot])),
+                    }
+                }
+            }
+            if withheld_bytes > bytes_left {
+                return Err(Blocked::TooLarge);
+            }
+            slot_bytes_max = slot_bytes_max.max(withheld_bytes);
+        }
+        self.read_bytes = HELD_BYTES_MAX - bytes_left;
+        Ok(locked)
+    }
+
+    async fn lock_all(
+        &mut self,
+        wanted: &BTreeMap<u16, Vec<Bytes>>,
+        slot_bytes_max: usize,
+    ) -> Result<Vec<AttemptReply>, Blocked> {
+        let mut requests: BTreeMap<MemberIndex, Lock> = BTreeMap::new();
+        for (slot, keys) in wanted {
+            let leader = self.leaders[slot];
+            let request = requests.entry(leader).or_insert_with(|| Lock {
+                is_first: self.participants.insert(leader),
+                home_node: self.coordinator.parts.ring.node_id(),
+                home: self.age.home.into(),
+                since_ms: self.age.since_ms,
+                keys: Vec::new(),
+                slot_bytes_max: slot_bytes_max as u64,
+            });
+            request.keys.extend_from_slice(keys);
+        }
+        let timeout = self.lock_timeout + LOCK_TIMEOUT_PER_SLOT * u32::try_from(wanted.len()).unwrap_or(u32::MAX);
+        let steps = requests.into_iter().map(|(leader, lock)| (leader, Step::Lock(lock))).collect();
+        self.ask_all(steps, self.deadline.min(Instant::now() + timeout)).await
+    }
+
+    /// Has each slot confirm with a quorum that its ballot is still in force. Then all reads show one moment.
+    pub(super) async fn confirm(&mut self) -> Result<(), Blocked> {
+        self.coordinator.slot(self.age.home).lock.set_age(None);
+        let steps = self.participants.iter().map(|&member| (member, Step::Confirm(Confirm {}))).collect();
+        self.ask_all(steps, self.deadline).await.map(drop)
+    }
+
+    /// Has each slot prepare an intent with its items, or an empty one. Unless the attempt then commits, the caller must give up the ballot
+    /// of the home slot.
+    pub(super) async fn prepare(
+        &mut self,
+        items: Vec<Item>,
+        condition: Condition,
+        replicas: Option<u8>,
+    ) -> Result<(), Blocked> {
+        self.coordinator.slot(self.age.home).lock.set_age(None);
+        let empty =
+            Prepare { condition: condition.encode(), items: Vec::new(), replicas: replicas.unwrap_or(0).into() };
+        let mut requests: BTreeMap<_, _> = self.participants.iter().map(|&one| (one, empty.clone())).collect();
+        for Item { key, object } in items {
+            let request = self.leaders.get(&slot(&key)).and_then(|leader| requests.get_mut(leader));
+            request.ok_or_else(|| Blocked::retry([slot(&key)]))?.items.push(KeyObject { key, object });
+        }
+        let mut steps: Vec<_> = requests.into_iter().map(|(member, one)| (member, Step::Prepare(one))).collect();
+        if fault_injection::is("commit-early") {
+            steps.split_off(1).into_iter().for_each(|(member, step)| self.send(member, step));
+        }
+        self.ask_all(steps, self.deadline).await.map(drop)
+    }
+
+    /// Ends the attempt. After a commit it waits briefly until participants have applied their parts, so that `DBSIZE` counts them. Reads do
+    /// not depend on that: they wait for intents.
+    pub(super) async fn finish(mut self) {
+        if self.outcome == Outcome::Committed && !self.is_empty() {
+            self.coordinator.parts.slots.statistics.commits.inc();
+            let end = |&member| self.ask(member, Step::End(Outcome::Committed.into()));
+            let ended = futures::future::join_all(self.participants.iter().map(end));
+            if let Ok(ended) = Box::pin(timeout_at(Instant::now() + LOCK_TIMEOUT, ended)).await {
+                let mut ended = ended.into_iter();
+                self.participants.retain(|_| ended.next().flatten().is_none());
+            }
+        }
+    }
+
+    /// Sends each participant its request, and returns the replies, or the first refusal.
+    async fn ask_all(
+        &self,
+        steps: Vec<(MemberIndex, Step)>,
+        until: Instant,
+    ) -> Result<Vec<AttemptReply>, Blocked> {
+        let mut silent: BTreeSet<MemberIndex> = steps.iter().map(|(member, _)| *member).collect();
+        let ask = |(member, step)| async move { (member, self.ask(member, step).await) };
+        let (mut pending, mut replies) = (steps.into_iter().map(ask).collect::<FuturesUnordered<_>>(), Vec::new());
+        loop {
+            match timeout_at(until, pending.next()).await {
+                Ok(None) => return Ok(replies),
+                Ok(Some((_, Some(AttemptReply { refusal: Some(Refusal { slots, failure }), .. })))) => {
+                    let slots = slots.into_iter().filter_map(|slot| u16::try_from(slot).ok()).collect();
+                    return Err(Blocked::By { slots, error: failure.map(from_failure) });
+                }
+                Ok(Some((member, Some(reply)))) => {
+                    silent.remove(&member);
+                    replies.push(reply);
+                }
+                Ok(Some((member, None))) => return Err(self.blocked_by(&BTreeSet::from([member]))),
+                Err(_) => return Err(self.blocked_by(&silent)),
+            }
+        }
+    }
+
+    fn blocked_by(&self, members: &BTreeSet<MemberIndex>) -> Blocked {
+        Blocked::retry(self.leaders.iter().filter(|(_, leader)| members.contains(leader)).map(|(slot, _)| *slot))
+    }
+
+    /// `None`: the node is down, or has released the locks. A request is never sent twice, so locks that were lost are not taken again.
+    async fn ask(&self, member: MemberIndex, step: Step) -> Option<AttemptReply> {
+        if self.coordinator.is_me(member) {
+            return self.coordinator.participate(self.request(step)).await.ok();
+        }
+        let peer = self.coordinator.parts.peers.by_index(member)?;
+        match peer.request(Bytes::new(), 0, Operation::Attempt(self.request(step))).await {
+            Ok(reply::Result::Attempt(reply)) => Some(reply),
+            _ => None,
+        }
+    }
+
+    /// Sends a request without waiting for the reply, and again if the connection breaks.
+    fn send(&self, member: MemberIndex, step: Step) {
+        if self.coordinator.is_me(member) {
+            return drop(self.coordinator.participate(self.request(step)));
+        }
+        let Some(peer) = self.coordinator.parts.peers.by_index(member) else { return };
+        // A node that is stopping waits for the reply.
+        let operation = self.coordinator.parts.replica.begin_operation();
+        let request = Operation::Attempt(self.request(step));
+        let (again, same_peer) = (request.clone(), peer.clone());
+        let _ = peer.send(Bytes::new(), 0, request, move |answer| {
+            if matches!(answer, Err(PeerError::Lost)) {
+                let _ = same_peer.send(Bytes::new(), 0, again, move |_| drop(operation));
+            }
+        });
+    }
+
+    fn request(&self, step: Step) -> Attempt {
+        Attempt { id: self.id, now: self.coordinator.parts.replica.now().0, step: Some(step) }
+    }
+}
+
+impl Drop for Locks<'_> {
+    fn drop(&mut self) {
+        self.participants.iter().for_each(|&member| self.send(member, Step::End(self.outcome.into())));
+    }
+}
+
+impl Locked {
+    fn add(&mut self, slot: u16, actor: Actor, objects: Vec<KeyObject>) -> Result<(), Blocked> {
+        self.actors.push((slot, actor));
+        for KeyObject { key, object } in objects {
+            let object = decode(object).map_err(|error| Blocked::failed([slot], undecodable(error)))?;
+            self.objects.push((key, object));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,122 @@
+//! The lock that a leader takes to execute a batch on a hash slot, or to hold the slot for the batch of another one.
+//!
+//! Deadlocks are prevented by *wait-die* (Rosenkrantz, Stearns and Lewis, 1978): a transaction that holds locks never waits for an older one
+//! that may still request more. It releases its locks and retries with the same age, so it eventually becomes the oldest.
+
+use super::leader::Leadership;
+use crate::fault_injection;
+use parking_lot::Mutex;
+use std::pin::pin;
+use tokio::sync::{MutexGuard, Notify};
+
+/// The priority of a batch over several slots. Lower is older.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Age {
+    /// When its oldest transaction arrived, in milliseconds since 1970.
+    pub(super) since_ms: u64,
+    /// Its home slot.
+    pub(super) home: u16,
+}
+
+/// A first-in, first-out lock around the leader's state of one slot.
+#[derive(Default)]
+pub(super) struct SlotLock {
+    leadership: tokio::sync::Mutex<Leadership>,
+    /// The age of the owner, while it may wait for other locks.
+    age: Mutex<Option<Age>>,
+    age_set: Notify,
+}
+
+/// Holds a [`SlotLock`] until it is dropped.
+pub(super) struct SlotGuard<'a> {
+    lock: &'a SlotLock,
+    pub(super) leadership: MutexGuard<'a, Leadership>,
+}
+
+impl SlotLock {
+    /// Waits for the lock. The caller must hold no other.
+    pub(super) async fn lock(&self) -> SlotGuard<'_> {
+        SlotGuard { lock: self, leadership: self.leadership.lock().await }
+    }
+
+    /// Waits for the lock on behalf of a batch that holds others. `None`: an older batch has it.
+    pub(super) async fn lock_for(&self, age: Age) -> Option<SlotGuard<'_>> {
+        let taken_by_older = async {
+            loop {
+                let mut age_set = pin!(self.age_set.notified());
+                age_set.as_mut().enable();
+                if self.is_held_by_older(age) {
+                    return;
+                }
+                age_set.await;
+            }
+        };
+        let guard = tokio::select! {
+            biased;
+            guard = self.lock() => guard,
+            () = taken_by_older => return None,
+        };
+        self.set_age(Some(age));
+        Some(guard)
+    }
+
+    /// Whether a batch of this age must not wait for the lock.
+    pub(super) fn is_held_by_older(&self, age: Age) -> bool {
+        self.age.lock().is_some_and(|owner| owner < age) && !fault_injection::is("always-waits")
+    }
+
+    /// Declares that the owner may wait for other locks, or with `None` that it no longer does. Only the owner calls this.
+    pub(super) fn set_age(&self, age: Option<Age>) {
+        *self.age.lock() = age;
+        if age.is_some() {
+            self.age_set.notify_waiters();
+        }
+    }
+}
+
+impl SlotGuard<'_> {
+    /// Lets younger batches wait for the lock, since the owner will request no other.
+    pub(super) fn stop_locking(&self) {
+        self.lock.set_age(None);
+    }
+}
+
+impl Drop for SlotGuard<'_> {
+    fn drop(&mut self) {
+        self.stop_locking();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures::FutureExt;
+
+    fn age(since_ms: u64) -> Age {
+        Age { since_ms, home: 0 }
+    }
+
+    #[tokio::test]
+    async fn only_older_batches_wait_for_an_owner_that_is_still_locking() {
+        let lock = SlotLock::default();
+        let owner = lock.lock_for(age(2)).await.unwrap();
+        assert!(lock.lock_for(age(3)).await.is_none());
+        assert!(lock.lock_for(age(1)).now_or_never().is_none());
+        owner.stop_locking();
+        let mut younger = Box::pin(lock.lock_for(age(3)));
+        assert!((&mut younger).now_or_never().is_none());
+        drop(owner);
+        assert!(younger.await.is_some());
+    }
+
+    #[tokio::test]
+    async fn a_waiter_is_refused_when_an_older_batch_gets_the_lock_before_it() {
+        let lock = SlotLock::default();
+        let owner = lock.lock().await;
+        let (mut older, mut younger) = (Box::pin(lock.lock_for(age(1))), Box::pin(lock.lock_for(age(2))));
+        assert!((&mut older).now_or_never().is_none() && (&mut younger).now_or_never().is_none());
+        drop(owner);
+        let _owner = older.await.unwrap();
+        assert!(younger.await.is_none());
+    }
+}

@@ -1,0 +1,112 @@
+//! The outcome of a transaction over several slots, for a leader that has found one of its intents.
+//!
+//! Any copy of the home slot's commit record can prove a commit. An abort takes the leader of the home slot: it fences the ballot of the
+//! attempt, so that the commit can no longer be decided, and then reads the commit record from a quorum.
+
+use super::leader::Leader;
+use super::pause_after;
+use crate::coordinator::attempt::{AttemptError, BallotError};
+use crate::coordinator::forward::from_failure;
+use crate::coordinator::get::decode;
+use crate::coordinator::{Coordinator, RequestError};
+use crate::fault_injection;
+use annulus_proto::v1::{failure, reply, request::Operation};
+use annulus_redis::store::commit_record;
+use bytes::Bytes;
+use dynamo::preference::MemberIndex;
+use dynamo::transaction::Condition;
+use parking_lot::Mutex;
+use std::collections::VecDeque;
+
+/// How many outcomes a node remembers.
+const OUTCOMES_MAX: usize = 256;
+
+/// Recent outcomes, so that the slots of one attempt need one query. An outcome never changes.
+#[derive(Default)]
+pub(super) struct Outcomes(Mutex<VecDeque<(Condition, bool)>>);
+
+impl Outcomes {
+    pub(super) fn record(&self, condition: Condition, is_committed: bool) {
+        let mut outcomes = self.0.lock();
+        if outcomes.iter().all(|(known, _)| *known != condition) {
+            outcomes.truncate(OUTCOMES_MAX - 1);
+            outcomes.push_front((condition, is_committed));
+        }
+    }
+
+    fn get(&self, condition: Condition) -> Option<bool> {
+        self.0.lock().iter().find(|(known, _)| *known == condition).map(|(_, is_committed)| *is_committed)
+    }
+}
+
+impl Coordinator {
+    /// Whether an attempt has committed, if this node knows without asking another.
+    pub(super) async fn known_outcome(&self, condition: Condition) -> Option<bool> {
+        if let Some(is_committed) = self.parts.slots.outcomes.get(condition) {
+            return Some(is_committed);
+        }
+        let (replica, key) = (&self.parts.replica, commit_record(condition.home));
+        replica.prefetch([&key]).await;
+        let own_copy = decode(replica.own_copy(&key).ok()?.item.object).ok()?;
+        let is_met = condition.is_met_by(&own_copy);
+        (is_met || fault_injection::is("outcome-from-own-copy")).then_some(is_met)
+    }
+
+    /// Finds out whether an attempt has committed, so that it is [known](Self::known_outcome). The caller must hold no slot's lock.
+    pub(super) async fn learn_outcome(&self, condition: Condition) -> Result<(), RequestError> {
+        let ask = || async {
+            match self.known_outcome(condition).await {
+                Some(is_committed) => Ok(is_committed),
+                None => match self.leader_of(condition.home)? {
+                    leader if self.is_me(leader) => self.report_outcome(condition).await,
+                    leader => self.ask_for_outcome(leader, condition).await,
+                },
+            }
+        };
+        let is_committed = self.in_time(self.retry_on_new_ring(ask)).await?;
+        self.parts.slots.outcomes.record(condition, is_committed);
+        Ok(())
+    }
+
+    async fn ask_for_outcome(&self, member: MemberIndex, condition: Condition) -> Result<bool, AttemptError> {
+        let peer = self.parts.peers.by_index(member).ok_or(AttemptError::Retry)?;
+        match peer.request(Bytes::new(), 0, Operation::Outcome(condition.encode())).await {
+            Ok(reply::Result::IsCommitted(is_committed)) => Ok(is_committed),
+            Ok(reply::Result::Failure(failure)) if failure.code() != failure::Code::NotAReplica => {
+                Err(from_failure(failure).into())
+            }
+            _ => Err(AttemptError::Retry),
+        }
+    }
+
+    /// Determines whether an attempt has committed, as the leader of its home slot. It waits for an attempt that is still running.
+    pub(in crate::coordinator) async fn report_outcome(&self, condition: Condition) -> Result<bool, AttemptError> {
+        if let Some(next) = self.stand_in(&*self.installed()?, condition.home) {
+            return self.ask_for_outcome(next, condition).await;
+        }
+        let mut overtaken = 0;
+        loop {
+            let mut guard = self.slot(condition.home).lock.lock().await;
+            if let Some(is_committed) = self.known_outcome(condition).await {
+                return Ok(is_committed);
+            }
+            let _operation = self.parts.replica.begin_operation();
+            let placement = self.slot_placement(condition.home, false)?.ok_or(AttemptError::Retry)?;
+            let key = commit_record(condition.home);
+            match Leader::read_after(self, &placement, &mut guard.leadership, condition.ballot, key).await {
+                Ok(record) => {
+                    let is_committed = condition.is_met_by(&record);
+                    self.parts.slots.outcomes.record(condition, is_committed);
+                    return Ok(is_committed);
+                }
+                Err(BallotError::DiskFull { why, .. }) => return Err(RequestError::DiskFull(why).into()),
+                Err(BallotError::Failed(error)) => return Err(error),
+                Err(_) => {
+                    drop(guard);
+                    overtaken += 1;
+                    pause_after(overtaken).await;
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,349 @@
+//! A participant in a transaction over several slots: this node locks, reads and prepares the slots that it leads for an attempt of another
+//! slot's batch. `home.rs` is the other side.
+//!
+//! One task serves each attempt and owns its locks. It ends with the outcome, with the first failure, or when the home node is down. No timeout
+//! decides an outcome: an intent that is left over is resolved by asking the home slot (`outcome.rs`).
+
+use super::holders::SlotPlacement;
+use super::leader::{Leader, Prepared};
+use super::lock::{Age, SlotGuard};
+use crate::coordinator::Coordinator;
+use crate::coordinator::attempt::{AttemptError, BallotError, Blocked};
+use crate::coordinator::for_peers::code_of;
+use crate::coordinator::get::encode;
+use crate::fault_injection;
+use crate::replica::NodeId;
+use annulus_proto::v1::attempt::{Lock, Outcome, Prepare, Step};
+use annulus_proto::v1::attempt_reply::slot::{Found, Objects};
+use annulus_proto::v1::{Attempt, AttemptReply, Failure, KeyObject, attempt_reply};
+use annulus_redis::store::{RequestError, held_too_much};
+use bytes::Bytes;
+use dynamo::hlc::Hlc;
+use dynamo::token::slot;
+use dynamo::transaction::{Condition, Item};
+use futures::{StreamExt, stream};
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, HashMap};
+use std::time::Duration;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+/// Maximum number of attempts that this node takes part in.
+const ATTEMPTS_MAX: usize = 32_768;
+/// Maximum number of slots of one attempt that wait for their replicas at a time.
+const SLOTS_AT_ONCE: usize = 512;
+/// How often a participant without a request checks that the home node is up.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The attempts that this node takes part in, by their ids.
+#[derive(Default)]
+pub(super) struct Participants(Mutex<HashMap<u64, Inbox>>);
+
+struct Inbox {
+    /// One request at a time, and the outcome.
+    requests: mpsc::Sender<Request>,
+    /// Interrupts the wait for a lock when the outcome arrives.
+    ended: CancellationToken,
+}
+
+type Request = (Step, oneshot::Sender<AttemptReply>);
+
+struct Participant<'a> {
+    coordinator: &'a Coordinator,
+    age: Age,
+    ended: CancellationToken,
+    slots: BTreeMap<u16, HeldSlot<'a>>,
+    /// The condition of this attempt, from when intents are proposed until they are applied.
+    condition: Option<Condition>,
+    /// The conditions of intents of other attempts that were found in the slots.
+    doubts: Vec<Condition>,
+}
+
+struct HeldSlot<'a> {
+    guard: SlotGuard<'a>,
+    placement: SlotPlacement,
+    /// Whether it has been read. From then on the lock is valid only in the same ballot.
+    has_ballot: bool,
+    prepared: Option<Prepared>,
+}
+
+impl Coordinator {
+    /// Passes a request of an attempt to its participant here. The receiver fails if there is none: its locks have been released.
+    pub(in crate::coordinator) fn participate(&self, attempt: Attempt) -> oneshot::Receiver<AttemptReply> {
+        let (Attempt { id, now, step }, (reply_tx, reply)) = (attempt, oneshot::channel());
+        let Some(step) = step else { return reply };
+        self.parts.replica.observe(Hlc(now));
+        let mut participants = self.parts.slots.participants.0.lock();
+        if let Step::Lock(lock) = &step
+            && lock.is_first
+            && participants.len() < ATTEMPTS_MAX
+        {
+            let ((requests, inbox), ended) = (mpsc::channel(2), CancellationToken::new());
+            let age = Age { since_ms: lock.since_ms, home: u16::try_from(lock.home).unwrap_or_default() };
+            tokio::spawn(self.clone().serve_attempt(id, lock.home_node, age, inbox, ended.clone()));
+            participants.insert(id, Inbox { requests, ended });
+        }
+        if let Some(inbox) = participants.get(&id) {
+            if matches!(step, Step::End(_)) {
+                inbox.ended.cancel();
+            }
+            let _ = inbox.requests.try_send((step, reply_tx));
+        }
+        reply
+    }
+
+    async fn serve_attempt(
+        self,
+        id: u64,
+        home_node: NodeId,
+        age: Age,
+        mut requests: mpsc::Receiver<Request>,
+        ended: CancellationToken,
+    ) {
+        let operation = self.parts.replica.begin_operation();
+        let (slots, doubts) = (BTreeMap::new(), Vec::new());
+        let mut participant = Participant { coordinator: &self, age, ended, slots, condition: None, doubts };
+        while let Some((step, reply_tx)) = self.next_request(&mut requests, home_node).await {
+            let is_end = matches!(step, Step::End(_));
+            let reply = participant.execute(step).await.unwrap_or_else(refusal);
+            let is_over = is_end || reply.refusal.is_some();
+            let _ = reply_tx.send(reply);
+            if is_over {
+                break;
+            }
+        }
+        self.parts.slots.participants.0.lock().remove(&id);
+        let Participant { slots, condition, doubts, .. } = participant;
+        // This releases the locks, and ends the ballots of slots with intents.
+        let intents: Vec<u16> = slots.into_keys().filter(|_| condition.is_some()).collect();
+        drop((operation, requests));
+        for condition in doubts {
+            let _ = Box::pin(self.learn_outcome(condition)).await;
+        }
+        // Reads of the keys wait for these intents, so they are not left to the periodic recovery.
+        if !intents.is_empty() {
+            Box::pin(self.conclude_all(intents)).await;
+        }
+    }
+
+    /// Waits for the next request of an attempt. `None`: none can be expected any more.
+    async fn next_request(&self, requests: &mut mpsc::Receiver<Request>, home_node: NodeId) -> Option<Request> {
+        let peers = &self.parts.peers;
+        let unreachable = async {
+            loop {
+                sleep(CHECK_INTERVAL).await;
+                let is_up = match peers.by_node_id(home_node) {
+                    Some(peer) => peer.answers().await && !peers.is_leaving(),
+                    None => home_node == self.parts.ring.node_id(),
+                };
+                if !is_up {
+                    return;
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            request = requests.recv() => request,
+            _ = timeout(self.parts.limits.request_timeout, unreachable), if !fault_injection::is("lock-for-ever") => None,
+        }
+    }
+}
+
+impl Participant<'_> {
+    async fn execute(&mut self, step: Step) -> Result<AttemptReply, Blocked> {
+        if !matches!(step, Step::Lock(_)) {
+            self.slots.values().for_each(|held| held.guard.stop_locking());
+        }
+        match step {
+            Step::Lock(lock) => return self.lock(lock).await,
+            Step::Confirm(_) => self.confirm().await?,
+            Step::Prepare(prepare) => self.prepare(prepare).await?,
+            Step::End(outcome) => self.end(Outcome::try_from(outcome).unwrap_or_default()).await,
+        }
+        Ok(AttemptReply::default())
+    }
+
+    /// Locks the slots of some keys, and reads the keys from quorums.
+    async fn lock(&mut self, Lock { keys, slot_bytes_max, .. }: Lock) -> Result<AttemptReply, Blocked> {
+        let (coordinator, mut reply) = (self.coordinator, AttemptReply::default());
+        let mut wanted: BTreeMap<u16, Vec<Bytes>> = BTreeMap::new();
+        keys.into_iter().for_each(|key| wanted.entry(slot(&key)).or_default().push(key));
+        let new: Vec<u16> = wanted.keys().copied().filter(|slot| !self.slots.contains_key(slot)).collect();
+        // Checked first, so that an attempt that must retry delays no other.
+        let taken = new.iter().copied().filter(|&slot| coordinator.slot(slot).lock.is_held_by_older(self.age));
+        if taken.clone().next().is_some() {
+            return Err(Blocked::retry(taken));
+        }
+        for slot in new {
+            let placement = coordinator.slot_placement(slot, false).ok().flatten();
+            let placement = placement.ok_or_else(|| Blocked::retry([slot]))?;
+            if let Some(member) = coordinator.stand_in(&placement.installed, slot) {
+                reply.slots.push(found(slot, Found::StandIn(member.0.into())));
+                continue;
+            }
+            let guard = self.ended.run_until_cancelled(coordinator.slot(slot).lock.lock_for(self.age)).await;
+            let guard = guard.flatten().ok_or_else(|| Blocked::retry([slot]))?;
+            self.slots.insert(slot, HeldSlot { guard, placement, has_ballot: false, prepared: None });
+        }
+        reply.now = coordinator.parts.replica.now().0;
+        let bytes_max = usize::try_from(slot_bytes_max).unwrap_or(usize::MAX);
+        let mut reads = Vec::new();
+        for (&slot, held) in &mut self.slots {
+            reads.extend(wanted.remove(&slot).map(|keys| (slot, held.read(coordinator, keys, bytes_max))));
+        }
+        let read = for_all_slots(reads, &mut self.doubts).await?;
+        reply.slots.extend(read.into_iter().map(|(slot, objects)| found(slot, objects)));
+        Ok(reply)
+    }
+
+    async fn confirm(&mut self) -> Result<(), Blocked> {
+        let coordinator = self.coordinator;
+        let confirms = self.slots.iter_mut().map(|(&slot, held)| (slot, held.confirm(coordinator))).collect();
+        for_all_slots(confirms, &mut self.doubts).await.map(drop)
+    }
+
+    async fn prepare(&mut self, Prepare { condition, items, replicas }: Prepare) -> Result<(), Blocked> {
+        let mut by_slot: BTreeMap<u16, Vec<Item>> = BTreeMap::new();
+        for KeyObject { key, object } in items {
+            // The leader retains the keys of its last batch, and a slice would retain the whole request.
+            by_slot.entry(slot(&key)).or_default().push(Item { key: Bytes::copy_from_slice(&key), object });
+        }
+        let is_held = by_slot.keys().all(|slot| self.slots.contains_key(slot));
+        let Some(condition) = Condition::decode(condition).ok().filter(|_| is_held) else {
+            return Err(Blocked::retry(self.slots.keys().copied().chain(by_slot.into_keys())));
+        };
+        self.condition = Some(condition);
+        let (coordinator, replicas) = (self.coordinator, u8::try_from(replicas).ok().filter(|&count| count > 0));
+        let mut prepares = Vec::new();
+        for (&slot, held) in &mut self.slots {
+            let items = by_slot.remove(&slot).unwrap_or_default();
+            prepares.push((slot, held.prepare(coordinator, items, condition, replicas)));
+        }
+        let Err(blocked) = for_all_slots(prepares, &mut self.doubts).await else { return Ok(()) };
+        // The attempt cannot commit without this participant.
+        coordinator.parts.slots.outcomes.record(condition, false);
+        Err(match blocked {
+            // Nothing was written, and the next attempt may reach enough replicas.
+            Blocked::By { slots, error: Some(RequestError::Unavailable { .. }) } => Blocked::retry(slots),
+            blocked => blocked,
+        })
+    }
+
+    async fn end(&mut self, outcome: Outcome) {
+        let coordinator = self.coordinator;
+        match (outcome, self.condition) {
+            (Outcome::Committed, Some(_)) => {
+                let commits =
+                    self.slots.iter_mut().map(|(&slot, held)| (slot, held.commit(coordinator))).collect();
+                if for_all_slots(commits, &mut self.doubts).await.is_ok() {
+                    self.condition = None;
+                }
+            }
+            (Outcome::Aborted, Some(condition)) => coordinator.parts.slots.outcomes.record(condition, false),
+            (Outcome::Unknown, _) | (_, None) => {}
+        }
+    }
+}
+
+impl HeldSlot<'_> {
+    async fn read(
+        &mut self,
+        coordinator: &Coordinator,
+        keys: Vec<Bytes>,
+        bytes_max: usize,
+    ) -> Result<Found, BallotError> {
+        let (placement, leadership) = (&self.placement, &mut *self.guard.leadership);
+        keys.iter().try_for_each(|key| coordinator.check_key(key))?;
+        coordinator.parts.replica.prefetch(&keys).await;
+        let mut leader = match std::mem::replace(&mut self.has_ballot, true) {
+            false => Leader::begin(coordinator, placement, leadership, None).await?,
+            true => Leader::resume(coordinator, placement, leadership)?,
+        };
+        let (actor, bytes) = (leader.actor(), coordinator.stored_bytes(keys.iter())?);
+        let found = if bytes > bytes_max {
+            Found::WithheldBytes(bytes as u64)
+        } else {
+            let objects = leader.read(keys.into_iter().collect()).await?;
+            let objects = objects.into_iter().map(|(key, object)| KeyObject { key, object: encode(&object) });
+            let (actor_incarnation, actor_birth) = (actor.incarnation, actor.birth);
+            Found::Objects(Objects { objects: objects.collect(), actor_incarnation, actor_birth })
+        };
+        leader.keep_ballot();
+        Ok(found)
+    }
+
+    async fn confirm(&mut self, coordinator: &Coordinator) -> Result<(), BallotError> {
+        let mut leader = Leader::resume(coordinator, &self.placement, &mut self.guard.leadership)?;
+        leader.confirm().await?;
+        leader.keep_ballot();
+        Ok(())
+    }
+
+    async fn prepare(
+        &mut self,
+        coordinator: &Coordinator,
+        items: Vec<Item>,
+        condition: Condition,
+        replicas: Option<u8>,
+    ) -> Result<(), BallotError> {
+        let leader = Leader::resume(coordinator, &self.placement, &mut self.guard.leadership)?;
+        let replicas = leader.replicas_above_quorum(replicas).unwrap_or(0);
+        self.prepared = Some(leader.prepare(items, condition, replicas).await?);
+        Ok(())
+    }
+
+    async fn commit(&mut self, coordinator: &Coordinator) -> Result<(), BallotError> {
+        let prepared = self.prepared.take().ok_or(BallotError::Overtaken)?;
+        Leader::commit(coordinator, &self.placement, &mut self.guard.leadership, prepared).await
+    }
+}
+
+/// Runs one operation for each slot, all to their end: to cancel one would end its ballot. Conditions in doubt are added to `doubts`.
+async fn for_all_slots<T, F: Future<Output = Result<T, BallotError>>>(
+    operations: Vec<(u16, F)>,
+    doubts: &mut Vec<Condition>,
+) -> Result<Vec<(u16, T)>, Blocked> {
+    async fn with_slot<F: Future>((slot, operation): (u16, F)) -> (u16, F::Output) {
+        (slot, operation.await)
+    }
+    let operations: Vec<_> = operations.into_iter().map(with_slot).collect();
+    let results: Vec<_> = stream::iter(operations).buffer_unordered(SLOTS_AT_ONCE).collect().await;
+    let (mut done, mut busy, mut failed, mut error) = (Vec::new(), Vec::new(), Vec::new(), None);
+    for (slot, result) in results {
+        let failure = match result {
+            Ok(result) => {
+                done.push((slot, result));
+                continue;
+            }
+            Err(BallotError::Failed(AttemptError::Request(error))) => Some(error),
+            Err(BallotError::DiskFull { why, .. }) => Some(RequestError::DiskFull(why)),
+            Err(BallotError::InDoubt(condition)) => {
+                doubts.extend(Some(condition).filter(|condition| !doubts.contains(condition)));
+                None
+            }
+            Err(_) => None,
+        };
+        if failure.is_some() { &mut failed } else { &mut busy }.push(slot);
+        error = error.or(failure);
+    }
+    match error {
+        Some(error) => Err(Blocked::failed(failed, error)),
+        None if busy.is_empty() => Ok(done),
+        None => Err(Blocked::retry(busy)),
+    }
+}
+
+fn refusal(blocked: Blocked) -> AttemptReply {
+    let (slots, error) = match blocked {
+        Blocked::By { slots, error } => (slots.into_iter().map(u32::from).collect(), error),
+        Blocked::TooLarge => (Vec::new(), Some(held_too_much())),
+    };
+    let failure =
+        error.map(|error| Failure { code: code_of(&error).into(), message: error.to_string(), undone: true });
+    AttemptReply { refusal: Some(attempt_reply::Refusal { slots, failure }), ..AttemptReply::default() }
+}
+
+fn found(slot: u16, found: Found) -> attempt_reply::Slot {
+    attempt_reply::Slot { slot: slot.into(), found: Some(found) }
+}

@@ -1,0 +1,271 @@
+//! The transactions that wait for a hash slot at its leader, and the task that executes them in batches.
+
+use super::batch::{Batch, Reply, SHARED_BYTES_MAX};
+use super::home::Locks;
+use super::lock::SlotLock;
+use super::{Transaction, pause_after, unavailable, uncertain};
+use crate::coordinator::attempt::{AttemptError, BallotError, Blocked, RETRY_PAUSE};
+use crate::coordinator::{Coordinator, RequestError};
+use crate::fault_injection;
+use crate::replica::OperationGuard;
+use annulus_redis::store::held_too_much;
+use bytes::Bytes;
+use dynamo::token::slot;
+use parking_lot::Mutex;
+use std::collections::{BTreeSet, HashSet, VecDeque};
+use std::time::Duration;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep, timeout_at};
+
+/// Maximum number of transactions that wait for a slot.
+const WAITING_MAX: usize = 10_000;
+/// Maximum number of transactions in a batch.
+const SHARED_MAX: usize = 1000;
+/// A batch takes no more transactions once it needs this many other slots.
+pub(super) const OTHER_SLOTS_MAX: usize = 256;
+/// The backoff after a lock was refused starts with this, plus a share for each slot that has to be locked again.
+const BACKOFF: Duration = Duration::from_millis(1);
+const BACKOFF_PER_SLOT: Duration = Duration::from_micros(50);
+const BACKOFF_DOUBLINGS_MAX: u32 = 5;
+const BACKOFF_MAX: Duration = Duration::from_millis(500);
+
+/// A hash slot, as this node leads it.
+#[derive(Default)]
+pub(super) struct Slot {
+    queue: Mutex<Queue>,
+    pub(super) lock: SlotLock,
+}
+
+#[derive(Default)]
+struct Queue {
+    waiting: VecDeque<QueuedTransaction>,
+    /// Whether a task waits for the lock to take the next batch. There is one at most, so that lock requests do not starve.
+    is_scheduled: bool,
+}
+
+/// A transaction that waits for its result.
+pub(super) struct QueuedTransaction {
+    pub(super) keys: Vec<Bytes>,
+    /// The size of those in the home slot.
+    held_bytes: usize,
+    pub(super) transaction: Transaction,
+    /// The other slots that it has named or asked for.
+    pub(super) other_slots: BTreeSet<u16>,
+    /// When it arrived, in milliseconds since 1970.
+    pub(super) since_ms: u64,
+    /// When it stops waiting for other slots, early enough to report that nothing was written.
+    pub(super) deadline: Instant,
+    /// How often it was blocked by another slot.
+    pub(super) retries: u32,
+    /// Whether it gets a batch of its own, since an earlier one read too much.
+    is_alone: bool,
+    reply_tx: oneshot::Sender<Reply>,
+    /// Keeps tombstones and version vectors from being collected. After a lost ballot, they show whether the transaction committed.
+    _operation: OperationGuard,
+}
+
+impl Queue {
+    /// Removes the transactions of the next batch, except those whose clients no longer wait.
+    fn take_batch(&mut self) -> Vec<QueuedTransaction> {
+        let (mut bytes, mut keys, mut slots) = (0, HashSet::new(), HashSet::new());
+        let Some(first) = self.waiting.front() else { return Vec::new() };
+        let shared_max = if first.is_alone { 1 } else { SHARED_MAX };
+        let shared = self.waiting.iter().take(shared_max).take_while(|request| {
+            slots.extend(request.other_slots.iter().copied());
+            let is_first = keys.is_empty();
+            let is_alike = request.transaction.replicas == first.transaction.replicas && !request.is_alone;
+            let fits = is_alike && bytes <= SHARED_BYTES_MAX && slots.len() <= OTHER_SLOTS_MAX;
+            // Transactions on the same keys share their copies.
+            let new = request.keys.iter().filter(|&key| keys.insert(key)).count();
+            bytes += if new > 0 { request.held_bytes } else { 0 };
+            is_first || fits
+        });
+        let count = shared.count();
+        self.waiting.drain(..count).filter(|request| !request.reply_tx.is_closed()).collect()
+    }
+}
+
+impl QueuedTransaction {
+    fn reply(self, reply: Reply) {
+        // The client may have stopped waiting.
+        let _ = self.reply_tx.send(reply);
+    }
+
+    fn backoff(&self) -> Duration {
+        let slots = u32::try_from(self.other_slots.len()).unwrap_or(u32::MAX);
+        let longest = (BACKOFF + BACKOFF_PER_SLOT * slots) * (1 << self.retries.min(BACKOFF_DOUBLINGS_MAX));
+        longest.min(BACKOFF_MAX).mul_f64(rand::random_range(0.5..1.0))
+    }
+}
+
+impl Coordinator {
+    /// Queues a transaction for the next batch of its home slot, that of the first key, and waits for its reply.
+    pub(super) async fn transact_here(
+        &self,
+        mut keys: Vec<Bytes>,
+        transaction: Transaction,
+    ) -> Result<Bytes, AttemptError> {
+        let (replica, home) = (&self.parts.replica, slot(&keys[0]));
+        let deadline = Instant::now() + self.parts.limits.request_timeout * 9 / 10;
+        keys.sort_unstable();
+        keys.dedup();
+        replica.prefetch(keys.iter().filter(|key| slot(key) == home)).await;
+        if let Some(standing) = transaction.standing {
+            replica.lines.let_others_go_first(&keys, standing, || replica.now_ms()).await;
+        }
+        let (reply_tx, reply) = oneshot::channel();
+        let request = QueuedTransaction {
+            held_bytes: self.check_held(home, &keys)?,
+            other_slots: keys.iter().map(|key| slot(key)).filter(|&slot| slot != home).collect(),
+            keys,
+            transaction,
+            since_ms: replica.now_ms(),
+            deadline,
+            retries: 0,
+            is_alone: false,
+            reply_tx,
+            _operation: replica.begin_operation(),
+        };
+        self.change_queue(home, |queue| {
+            if queue.waiting.len() >= WAITING_MAX {
+                return Err(RequestError::Overloaded("too many transactions wait for the hash slot"));
+            }
+            if let Some(standing) = request.transaction.standing {
+                replica.lines.come(&request.keys, standing);
+            }
+            queue.waiting.push_back(request);
+            Ok(())
+        })?;
+        reply.await.unwrap_or_else(|_| Err(uncertain("this node is stopping").into()))
+    }
+
+    /// Changes the queue of a slot, and schedules a batch if transactions wait afterwards.
+    fn change_queue<R>(&self, slot: u16, change: impl FnOnce(&mut Queue) -> R) -> R {
+        let mut queue = self.slot(slot).queue.lock();
+        let result = change(&mut queue);
+        if !queue.is_scheduled && !queue.waiting.is_empty() {
+            queue.is_scheduled = true;
+            drop(queue);
+            // A task of its own, so that a client that disconnects does not interrupt the batch.
+            tokio::spawn(self.clone().lead(slot));
+        }
+        result
+    }
+
+    /// Puts transactions back at the front of their queue.
+    fn requeue(&self, slot: u16, requests: Vec<QueuedTransaction>) {
+        if !requests.is_empty() {
+            let push =
+                |queue: &mut Queue| requests.into_iter().rev().for_each(|one| queue.waiting.push_front(one));
+            self.change_queue(slot, push);
+        }
+    }
+
+    /// Executes one batch of the transactions that wait for a slot, and answers them. A lost ballot is followed by a higher one, until the
+    /// batch times out.
+    async fn lead(self, slot: u16) {
+        let mut guard = self.slot(slot).lock.lock().await;
+        let requests = self.change_queue(slot, |queue| {
+            queue.is_scheduled = false;
+            queue.take_batch()
+        });
+        if requests.is_empty() {
+            return;
+        }
+        let mut batch = Batch::new(requests, Instant::now() + self.parts.limits.request_timeout);
+        let error = loop {
+            let resolves_proposal = batch.proposed.is_some() && !fault_injection::is("moved-batch-forgotten");
+            let placement = match self.slot_placement(slot, resolves_proposal) {
+                Ok(Some(placement)) => placement,
+                Ok(None) => break AttemptError::Retry,
+                Err(error) => break error.into(),
+            };
+            let mut locks = Locks::new(&self, slot, &batch.requests);
+            let mut error = match self.run_batch(&placement, &mut guard.leadership, &mut batch, &mut locks).await {
+                Ok(replies) => {
+                    self.requeue(slot, batch.requests.split_off(replies.len()));
+                    drop(guard);
+                    locks.finish().await;
+                    return batch.requests.into_iter().zip(replies).for_each(|(one, reply)| one.reply(reply));
+                }
+                Err(BallotError::Blocked(blocked)) => {
+                    drop(locks);
+                    return self.defer(slot, batch.requests, blocked);
+                }
+                Err(error) => error,
+            };
+            drop(locks);
+            if let BallotError::InDoubt(condition) = error {
+                // Without the lock: the home slot of that intent may need an outcome from this one.
+                drop(guard);
+                let learned = timeout_at(batch.until, Box::pin(self.learn_outcome(condition))).await;
+                guard = self.slot(slot).lock.lock().await;
+                if let Ok(Err(failure)) = learned {
+                    error = failure.into();
+                }
+            }
+            if let Err(error) = self.before_next_ballot(&mut batch, error).await {
+                break error;
+            }
+        };
+        let error = match error {
+            AttemptError::Request(error) if batch.proposed.is_some() => uncertain(error).into(),
+            error => error,
+        };
+        batch.requests.into_iter().for_each(|request| request.reply(Err(error.clone())));
+    }
+
+    /// Waits until a batch may try again after its ballot has ended, or returns the error for its clients.
+    async fn before_next_ballot(&self, batch: &mut Batch, error: BallotError) -> Result<(), AttemptError> {
+        let is_late = Instant::now() >= batch.until;
+        match error {
+            BallotError::Failed(error @ AttemptError::Request(_)) if is_late || !batch.may_be_found_decided() => {
+                return Err(error);
+            }
+            BallotError::DiskFull { why, .. } => return Err(RequestError::DiskFull(why).into()),
+            _ if is_late => return Err(unavailable("time ran out").into()),
+            BallotError::Failed(AttemptError::Retry) | BallotError::InDoubt(_) | BallotError::Blocked(_) => {}
+            BallotError::Failed(AttemptError::RingChanged(epoch)) => _ = self.parts.ring.reached(epoch).await,
+            BallotError::Failed(_) => sleep(RETRY_PAUSE * 10).await,
+            BallotError::Differs => batch.reads_first = true,
+            BallotError::Overtaken => {
+                batch.overtaken += 1;
+                pause_after(batch.overtaken).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Handles a batch that was blocked by other slots and has written nothing. Transactions that need these slots fail, or retry after a
+    /// backoff. The others retry immediately.
+    fn defer(&self, home: u16, mut requests: Vec<QueuedTransaction>, blocked: Blocked) {
+        self.parts.slots.statistics.retries.inc();
+        let (slots, error) = match blocked {
+            Blocked::By { slots, error } => (slots, error),
+            Blocked::TooLarge if requests.len() == 1 => (BTreeSet::new(), Some(held_too_much())),
+            Blocked::TooLarge => {
+                requests.iter_mut().for_each(|request| request.is_alone = !request.other_slots.is_empty());
+                return self.requeue(home, requests);
+            }
+        };
+        let needs_them = |request: &QueuedTransaction| !request.other_slots.is_disjoint(&slots);
+        let is_known = requests.iter().any(needs_them);
+        let (blocked, others): (Vec<_>, Vec<_>) =
+            requests.into_iter().partition(|one| !is_known || needs_them(one));
+        self.requeue(home, others);
+        if let Some(error) = error {
+            return blocked.into_iter().for_each(|request| request.reply(Err(error.clone().into())));
+        }
+        let backoff = blocked.iter().map(QueuedTransaction::backoff).min().unwrap_or_default();
+        let retry_at = Instant::now() + backoff;
+        let (mut retried, late): (Vec<_>, Vec<_>) = blocked.into_iter().partition(|one| retry_at < one.deadline);
+        let timed_out = RequestError::Overloaded("the hash slots of the transaction could not be locked in time");
+        late.into_iter().for_each(|request| request.reply(Err(timed_out.clone().into())));
+        retried.iter_mut().for_each(|request| request.retries += 1);
+        let coordinator = self.clone();
+        tokio::spawn(async move {
+            sleep(backoff).await;
+            coordinator.requeue(home, retried);
+        });
+    }
+}

@@ -1,0 +1,56 @@
+//! A program that only reads keys of several slots takes no locks. The client's node reads the keys twice, each from a majority.
+//!
+//! Each read is linearizable and waits for intents, and an object never returns to an earlier state while an operation keeps tombstones from
+//! being collected. So if both passes find the same objects, all keys held them at the moment between the passes.
+
+use crate::coordinator::{Consistency, Coordinator, RequestError};
+use crate::fault_injection;
+use annulus_redis::store::{HELD_BYTES_MAX, Ran, Snapshot, placeholder_actor};
+use bytes::Bytes;
+use dynamo::object::Object;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// Maximum number of keys that are read at a time.
+const READS_MAX: usize = 64;
+
+impl Coordinator {
+    /// Returns the reply of a program. `None`: it has to execute as a transaction, since keys have changed, or it writes or reads too much.
+    pub(in crate::coordinator) async fn run_without_locks(
+        &self,
+        keys: &[Bytes],
+        program: &Bytes,
+    ) -> Result<Option<Bytes>, RequestError> {
+        self.check_transaction(keys)?;
+        let replica = &self.parts.replica;
+        let _operation = replica.begin_operation();
+        let majority = Consistency::majority(self.installed()?.view.ring().quorums);
+        let (mut objects, mut wanted, mut bytes) = (Arc::new(BTreeMap::new()), keys.to_vec(), 0);
+        let reply = loop {
+            for keys in wanted.chunks(READS_MAX) {
+                for (key, object) in keys.iter().zip(self.read_all(keys.to_vec(), majority).await) {
+                    let Ok(object) = object else { return Ok(None) };
+                    bytes += key.len() + object.encoded_len();
+                    if Arc::make_mut(&mut objects).insert(key.clone(), object).is_some() || bytes > HELD_BYTES_MAX
+                    {
+                        return Ok(None);
+                    }
+                }
+            }
+            let by = replica.by_transaction(placeholder_actor(), &mut replica.stopped_clock(), None);
+            match self.parts.programs.run(program, &Snapshot { objects: objects.clone(), slot: None, by }) {
+                Ran::Done { reply, writes } if writes.is_empty() => break reply,
+                Ran::Done { .. } => return Ok(None),
+                Ran::NeedsKeys(more) => wanted = more,
+            }
+        };
+        let first: Vec<(&Bytes, &Object)> = objects.iter().collect();
+        for first in first.chunks(READS_MAX).filter(|_| !fault_injection::is("read-once")) {
+            let second = self.read_all(first.iter().map(|(key, _)| Bytes::clone(key)).collect(), majority).await;
+            if !first.iter().zip(&second).all(|((_, first), second)| second.as_ref() == Ok(first)) {
+                return Ok(None);
+            }
+        }
+        Ok(Some(reply))
+    }
+}

@@ -1,0 +1,196 @@
+//! Transactions over several hash slots on five nodes with default settings, in virtual time.
+
+use super::cluster::written;
+use super::virtual_time::{VirtualRing, ask};
+use annulus_node::storage::{Change, Engine, Space};
+use annulus_redis::store::commit_record;
+use bytes::Bytes;
+use dynamo::hlc::Hlc;
+use dynamo::object::{Actor, Object, Payload, Value};
+use dynamo::token::slot;
+use dynamo::transaction::{BallotNumber, BatchId, Condition, Item, Proposal, Record};
+use futures::future::join_all;
+use redis::aio::MultiplexedConnection;
+use redis::{AsyncCommands, RedisResult, cmd, pipe};
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+const NODES: usize = 5;
+
+async fn started() -> VirtualRing {
+    let mut ring = VirtualRing::with(NODES, 64);
+    ring.start().await;
+    ring
+}
+
+fn replicas(ring: &VirtualRing, key: &str) -> Vec<usize> {
+    let partition = ring.view.partition(ring.view.token(key.as_bytes()));
+    ring.view.placement(partition).unwrap().preference.iter().map(|member| member.0.into()).collect()
+}
+
+/// A key whose slot this node leads.
+fn led_by(ring: &VirtualRing, node: usize) -> String {
+    (0..).map(|number| format!("key{number}")).find(|key| replicas(ring, key)[0] == node).unwrap()
+}
+
+async fn increment_all(mut client: MultiplexedConnection, keys: Vec<String>) -> RedisResult<Vec<u64>> {
+    cmd("MULTI").exec_async(&mut client).await?;
+    for key in keys {
+        cmd("INCR").arg(key).exec_async(&mut client).await?;
+    }
+    cmd("EXEC").query_async(&mut client).await
+}
+
+/// Reads each key with a plain `GET`.
+async fn counters(ring: &VirtualRing, node: usize, keys: &[String]) -> Vec<u64> {
+    let values: Vec<Option<u64>> = cmd("MGET").arg(keys).query_async(&mut ring.client(node).await).await.unwrap();
+    values.into_iter().map(Option::unwrap_or_default).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_that_is_cut_off_at_any_step_leaves_all_writes_or_none() {
+    const LATENCY_MS: u64 = 10;
+    let ring = started().await;
+    let keys = vec![led_by(&ring, 0), led_by(&ring, 1)];
+    ring.network.latency_ms.store(LATENCY_MS, Relaxed);
+    let (mut unknown_and_committed, mut unknown_and_aborted) = (0, 0);
+    for (victim, steps) in (0..2).flat_map(|victim| (1..15).map(move |steps| (victim, steps))) {
+        let before = increment_all(ring.client(4).await, keys.clone()).await.unwrap()[0];
+        let transaction = tokio::spawn(increment_all(ring.client(4).await, keys.clone()));
+        sleep(Duration::from_millis(steps * LATENCY_MS + LATENCY_MS / 2)).await;
+        ring.isolated.send_replace(Some(victim));
+        let reply = transaction.await.unwrap();
+        // The remaining replicas resolve the intent by themselves.
+        sleep(Duration::from_secs(6)).await;
+        let after = counters(&ring, 3, &keys).await;
+        assert_eq!(after[0], after[1], "node {victim} after {steps} steps: {reply:?}");
+        match (reply, after[0] - before) {
+            (Ok(replies), 1) => assert_eq!(replies, after),
+            (Err(error), 1) if error.code() == Some("UNCERTAIN") => unknown_and_committed += 1,
+            (Err(error), 0) if error.code() == Some("UNCERTAIN") => unknown_and_aborted += 1,
+            other => panic!("node {victim} after {steps} steps: {other:?}"),
+        }
+        ring.isolated.send_replace(None);
+        sleep(Duration::from_secs(2)).await;
+        assert_eq!(counters(&ring, victim, &keys).await, after, "node {victim} has returned after {steps} steps");
+    }
+    assert!(unknown_and_committed > 0 && unknown_and_aborted > 0, "the steps do not span the commit");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_home_node_that_is_cut_off_does_not_hold_other_slots_until_the_request_times_out() {
+    let ring = started().await;
+    let mut keys = vec![led_by(&ring, 0), led_by(&ring, 1)];
+    keys.sort_by_key(|key| slot(key.as_bytes()));
+    let (home, participant) = (replicas(&ring, &keys[0])[0], replicas(&ring, &keys[1])[0]);
+    ring.network.cut.send_replace(vec![[participant, home]]);
+    tokio::spawn(increment_all(ring.client(home).await, keys.clone()));
+    sleep(Duration::from_millis(20)).await;
+    ring.isolated.send_replace(Some(home));
+    let began = Instant::now();
+    assert_eq!(ring.client(participant).await.incr(&keys[1], 1).await, Ok(1));
+    assert!((1..ring.limits.request_timeout.as_millis() / 2).contains(&began.elapsed().as_millis()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn transactions_with_different_home_slots_on_the_same_keys_all_commit() {
+    const ROUNDS: u64 = 20;
+    let ring = started().await;
+    ring.network.latency_ms.store(1, Relaxed);
+    let keys: Vec<String> = (0..NODES).map(|node| led_by(&ring, node)).collect();
+    // A script's only named key is in its home slot.
+    let script = "local last for _, key in ipairs(ARGV) do last = redis.call('INCR', key) end return last";
+    let run = async |node: usize| {
+        let mut client = ring.client(node).await;
+        for _ in 0..ROUNDS {
+            cmd("EVAL").arg(script).arg(1).arg(&keys[node]).arg(&keys).exec_async(&mut client).await.unwrap();
+            let mut read = pipe();
+            keys.iter().for_each(|key| _ = read.atomic().get(key));
+            let values: Vec<u64> = read.query_async(&mut client).await.unwrap();
+            assert!(values.iter().all(|value| *value == values[0]), "{values:?}");
+        }
+    };
+    join_all((0..NODES).map(run)).await;
+    assert_eq!(counters(&ring, 0, &keys).await, [ROUNDS * NODES as u64; NODES]);
+}
+
+/// Stores an undecided intent that writes a key, at its replicas. Its own slot is the home slot of another attempt, in the first ballot.
+fn plant_intent(ring: &VirtualRing, key: &str, condition: Condition) {
+    let ballot = BallotNumber { counter: 2, actor: Actor::of_transactions(9, 2) };
+    let item = Item { key: Bytes::from(key.to_owned()), object: written(&Object::default(), 1, 1, b"1").encode() };
+    let intent = Proposal {
+        ballot,
+        number: 1,
+        placement_epoch: ring.view.epoch(),
+        id: BatchId { ballot, number: 1 },
+        items: vec![item],
+        previous: None,
+        before: Vec::new(),
+        condition: Some(condition),
+    };
+    let mut record = Record::default();
+    record.accept(intent).unwrap();
+    let stored = Bytes::copy_from_slice(&slot(key.as_bytes()).to_be_bytes());
+    let change = [Change::Put { space: Space::Slots, key: stored, value: record.encode() }];
+    replicas(ring, key).into_iter().for_each(|node| ring.engines[node].commit(&change).unwrap());
+}
+
+#[tokio::test(start_paused = true)]
+async fn two_slots_in_doubt_about_each_other_are_both_resolved() {
+    let ballot = BallotNumber { counter: 1, actor: Actor::of_transactions(9, 1) };
+    let value = Value { timestamp: Hlc(7), expires_at_ms: None, payload: Payload::Bytes(Bytes::new()) };
+    let committed = Object::default().overwrite(ballot.actor, value);
+    for has_first_committed in [false, true] {
+        let mut ring = VirtualRing::with(NODES, 64);
+        let keys = [led_by(&ring, 0), led_by(&ring, 1)];
+        let slots = keys.each_ref().map(|key| slot(key.as_bytes()));
+        for (key, home) in [(&keys[0], slots[1]), (&keys[1], slots[0])] {
+            plant_intent(&ring, key, Condition { home, ballot, counter: committed.seen_of(ballot.actor) });
+        }
+        ring.plant(has_first_committed.then(|| commit_record(slots[1])), &committed);
+        ring.start().await;
+        assert_eq!(counters(&ring, 2, &keys).await, [u64::from(has_first_committed), 0]);
+        increment_all(ring.client(2).await, keys.to_vec()).await.unwrap();
+        ring.stop().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn pages_of_another_slot_that_return_to_the_same_content_lose_no_write() {
+    let ring = started().await;
+    let (home, list) = (led_by(&ring, 0), (1..NODES).map(|node| led_by(&ring, node)));
+    let list = list.into_iter().find(|key| replicas(&ring, key).contains(&0)).unwrap();
+    let mut client = ring.client(0).await;
+    let elements: Vec<String> = (0..2000).map(|number| format!("element {number}")).collect();
+    client.rpush::<_, _, ()>(&list, &elements).await.unwrap();
+    let script = "redis.call('INCR', KEYS[1]) return redis.call('LSET', ARGV[1], 1000, ARGV[2])";
+    for value in ["a", "b", "a", "b", "c"] {
+        cmd("EVAL").arg(script).arg(1).arg(&home).arg(&list).arg(value).exec_async(&mut client).await.unwrap();
+        assert_eq!(ask::<String>(&mut client, &format!("LINDEX {list} 1000")).await, value);
+    }
+    client.rename::<_, _, ()>(&list, &home).await.unwrap();
+    let moved: Vec<String> = ring.client(3).await.lrange(&home, 0, -1).await.unwrap();
+    assert_eq!((&moved[..1000], &*moved[1000], &moved[1001..]), (&elements[..1000], "c", &elements[1001..]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_transaction_reads_up_to_its_limit_however_the_bytes_are_spread_over_slots() {
+    let ring = started().await;
+    let mut client = ring.client(0).await;
+    let large: Vec<String> = (0..6).map(|number| format!("large{number}")).collect();
+    for key in &large {
+        client.setrange::<_, _, ()>(key, 7 << 20, "x").await.unwrap();
+    }
+    let total = |large: &[String]| {
+        let script =
+            "local sum = 0 for _, key in ipairs(KEYS) do sum = sum + redis.call('STRLEN', key) end return sum";
+        let mut command = cmd("EVAL");
+        command.arg(script).arg(large.len() + 50).arg(large).arg((0..50).collect::<Vec<_>>());
+        command
+    };
+    assert_eq!(total(&large[..4]).query_async(&mut client).await, Ok(4 * ((7 << 20) + 1)));
+    let refused = total(&large).exec_async(&mut client).await.unwrap_err();
+    assert!(refused.to_string().contains("hold more than"), "{refused}");
+    assert_eq!(client.incr(0, 1).await, Ok(1), "the locks are released");
+}

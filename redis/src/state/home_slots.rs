@@ -1,0 +1,51 @@
+//! The choice of the home slot, whose leader executes a transaction over several hash slots.
+//!
+//! Any of its slots is correct. Transactions with the same home slot share batches instead of competing for locks, so the busiest one is best.
+
+use bytes::Bytes;
+use dynamo::token::slot;
+use parking_lot::Mutex;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, HashMap};
+
+/// How many of this node's transactions over several slots have named each slot in the current second.
+#[derive(Default)]
+pub(crate) struct HomeSlots(Mutex<(u64, HashMap<u16, u32>)>);
+
+impl HomeSlots {
+    /// Moves a key of the busiest slot to the front. Of equally busy slots it takes the lowest, so that nodes agree.
+    pub(crate) fn choose(&self, keys: &mut [Bytes], now_ms: u64) {
+        let positions: BTreeMap<u16, usize> = keys.iter().enumerate().map(|(at, key)| (slot(key), at)).collect();
+        let (second, uses) = &mut *self.0.lock();
+        if std::mem::replace(second, now_ms / 1000) != now_ms / 1000 {
+            uses.clear();
+        }
+        let counted = positions.into_iter().map(|(slot, at)| {
+            let count = uses.entry(slot).or_default();
+            *count += 1;
+            (Reverse(*count), slot, at)
+        });
+        if let Some((_, _, at)) = counted.min() {
+            keys.swap(0, at);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_home_is_the_busiest_slot_of_this_second_or_else_the_lowest() {
+        let homes = HomeSlots::default();
+        let home = |names: [&'static str; 2], now_ms| {
+            let mut keys = names.map(Bytes::from);
+            homes.choose(&mut keys, now_ms);
+            keys[0].clone()
+        };
+        assert!(slot(b"b") < slot(b"c") && slot(b"c") < slot(b"a"));
+        assert_eq!(home(["a", "b"], 0), "b");
+        assert_eq!(home(["c", "a"], 999), "a");
+        assert_eq!(home(["a", "c"], 1000), "c");
+    }
+}

@@ -1,0 +1,163 @@
+//! How the front end executes `EXEC`, scripts and blocking pops over several hash slots, by data level and setting.
+
+use crate::memory::{Memory, Served, exchange, patient, serve};
+use annulus_redis::config::{CrossSlotTransactions, Limits, RedisSettings};
+use dynamo::ring::{LEVEL_ATOMIC, LEVEL_NOTES};
+use dynamo::token::slot;
+use redis::aio::MultiplexedConnection;
+use redis::{AsyncCommands, cmd, pipe};
+use std::sync::atomic::Ordering::SeqCst;
+use std::time::Duration;
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpStream;
+use tokio::sync::oneshot;
+
+async fn served(level: u32, setting: Option<CrossSlotTransactions>) -> (Served, MultiplexedConnection) {
+    let redis = RedisSettings { cross_slot_transactions: setting, ..RedisSettings::default() };
+    let served = serve(Memory::of_level(Limits { redis, ..Limits::default() }, level)).await;
+    let connection = patient(&redis::Client::open(format!("redis://{}", served.address)).unwrap()).await;
+    (served, connection)
+}
+
+/// Sends requests, and returns once their first transaction on the slot of a key waits for the sender that is returned.
+async fn send_until_held(
+    served: &Served,
+    client: &mut TcpStream,
+    requests: &str,
+    key: &str,
+) -> oneshot::Sender<()> {
+    let (resume, resumed) = oneshot::channel();
+    *served.store.held_up.lock().unwrap() = Some((slot(key.as_bytes()), resumed));
+    client.write_all(requests.as_bytes()).await.unwrap();
+    while served.store.held_up.lock().unwrap().is_some() {
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+    resume
+}
+
+#[tokio::test]
+async fn exec_is_one_transaction_as_level_and_setting_say() {
+    use CrossSlotTransactions::{Atomic, Batch};
+    for (level, setting, is_watched, transactions) in [
+        (LEVEL_ATOMIC, None, false, 1),
+        (LEVEL_ATOMIC, Some(Atomic), false, 1),
+        (LEVEL_ATOMIC, Some(Batch), false, 2),
+        (LEVEL_ATOMIC, Some(Batch), true, 1),
+        (LEVEL_NOTES, Some(Atomic), false, 2),
+        (LEVEL_NOTES, None, true, 2),
+    ] {
+        let (served, mut connection) = served(level, setting).await;
+        if is_watched {
+            cmd("WATCH").arg("b").exec_async(&mut connection).await.unwrap();
+        }
+        let replies: (u32, u32) =
+            pipe().atomic().rpush("a", 1).rpush("b", &[1, 2]).query_async(&mut connection).await.unwrap();
+        assert_eq!(replies, (1, 2));
+        assert_eq!(served.store.transactions.load(SeqCst), transactions, "{level} {setting:?} {is_watched}");
+    }
+}
+
+#[tokio::test]
+async fn a_ring_that_was_raised_to_the_atomic_level_keeps_its_default() {
+    let served = serve(Memory::of_level(Limits::default(), LEVEL_NOTES).at_level(LEVEL_ATOMIC)).await;
+    let mut connection = patient(&redis::Client::open(format!("redis://{}", served.address)).unwrap()).await;
+    pipe().atomic().rpush("a", 1).rpush("b", 1).exec_async(&mut connection).await.unwrap();
+    assert_eq!(served.store.transactions.load(SeqCst), 2);
+}
+
+#[tokio::test]
+async fn a_watched_key_that_changes_during_exec_aborts_all_slots() {
+    for level in [LEVEL_NOTES, LEVEL_ATOMIC] {
+        let (served, mut other) = served(level, None).await;
+        let mut client = TcpStream::connect(served.address).await.unwrap();
+        exchange(&mut client, b"SET stock 1\r\nWATCH stock\r\n", "+OK\r\n+OK\r\n").await;
+        let exec = "MULTI\r\nRPUSH orders x\r\nDECR stock\r\nEXEC\r\n";
+        let resume = send_until_held(&served, &mut client, exec, "stock").await;
+        other.decr::<_, _, ()>("stock", 1).await.unwrap();
+        resume.send(()).unwrap();
+        exchange(&mut client, b"", "+OK\r\n+QUEUED\r\n+QUEUED\r\n*-1\r\n").await;
+        exchange(&mut client, b"GET stock\r\nLLEN orders\r\n", "$1\r\n0\r\n:0\r\n").await;
+    }
+}
+
+#[tokio::test]
+async fn below_the_atomic_level_a_change_of_the_second_watched_slot_is_reported() {
+    let (served, mut other) = served(LEVEL_NOTES, None).await;
+    let mut client = TcpStream::connect(served.address).await.unwrap();
+    exchange(&mut client, b"WATCH a b\r\n", "+OK\r\n").await;
+    assert!(slot(b"b") < slot(b"a"));
+    let resume = send_until_held(&served, &mut client, "MULTI\r\nSET a 1\r\nSET b 1\r\nEXEC\r\n", "a").await;
+    other.set::<_, _, ()>("a", "other").await.unwrap();
+    resume.send(()).unwrap();
+    exchange(&mut client, b"", "+OK\r\n+QUEUED\r\n+QUEUED\r\n-UNCERTAIN").await;
+    assert_eq!(other.get::<_, String>("a").await.unwrap(), "other");
+}
+
+#[tokio::test]
+async fn an_exec_beyond_the_limits_of_a_transaction_executes_slot_by_slot_unless_it_is_watched() {
+    let (served, mut connection) = served(LEVEL_ATOMIC, None).await;
+    // Small requests with large writes.
+    let large = "MULTI\r\nSETRANGE a 7000000 x\r\nSETRANGE b 7000000 x\r\nSETRANGE c 7000000 x\r\nEXEC\r\n";
+    let queued = "+OK\r\n+QUEUED\r\n+QUEUED\r\n+QUEUED\r\n";
+    let mut client = TcpStream::connect(served.address).await.unwrap();
+    exchange(&mut client, format!("WATCH a\r\n{large}").as_bytes(), &format!("+OK\r\n{queued}-ERR")).await;
+    assert!(!connection.exists::<_, bool>("a").await.unwrap());
+    let mut client = TcpStream::connect(served.address).await.unwrap();
+    exchange(&mut client, large.as_bytes(), &format!("{queued}*3\r\n{}", ":7000001\r\n".repeat(3))).await;
+}
+
+#[tokio::test]
+async fn a_key_that_expires_while_a_script_runs_does_not_fail_it() {
+    let (served, _) = served(LEVEL_NOTES, None).await;
+    let mut client = TcpStream::connect(served.address).await.unwrap();
+    exchange(&mut client, b"SET short 1 PX 60000\r\n", "+OK\r\n").await;
+    let script = "EVAL \"redis.call('INCR', KEYS[1]) return redis.call('INCR', KEYS[2])\" 2 other short\r\n";
+    let resume = send_until_held(&served, &mut client, script, "other").await;
+    served.store.ahead_ms.store(120_000, SeqCst);
+    resume.send(()).unwrap();
+    exchange(&mut client, b"GET other\r\nGET short\r\n", ":2\r\n$1\r\n1\r\n$-1\r\n").await;
+}
+
+#[tokio::test]
+async fn scan_in_a_script_returns_about_count_keys_and_loops_find_all() {
+    const PAGE: &str = "return redis.call('SCAN', ARGV[1], 'COUNT', 20)";
+    const FOLLOW_CURSOR: &str = "local cursor, count = 0, 0
+        repeat
+            local page = redis.call('SCAN', cursor, 'MATCH', 'key:*')
+            cursor, count = tonumber(page[1]), count + #page[2]
+        until cursor == 0
+        return count";
+    const RESTART: &str = "repeat
+            local keys = redis.call('SCAN', 0)[2]
+            for _, key in ipairs(keys) do redis.call('DEL', key) end
+        until #keys == 0";
+    for level in [LEVEL_NOTES, LEVEL_ATOMIC] {
+        let (_served, mut connection) = served(level, None).await;
+        let items: Vec<_> = (0..300).map(|number| (format!("key:{number}"), 1)).collect();
+        connection.mset::<_, _, ()>(&items).await.unwrap();
+        let (mut cursor, mut found) = (0, 0);
+        loop {
+            let page: (u64, Vec<String>) =
+                cmd("EVAL").arg(PAGE).arg(0).arg(cursor).query_async(&mut connection).await.unwrap();
+            assert!(page.1.len() <= 40, "{} keys", page.1.len());
+            (cursor, found) = (page.0, found + page.1.len());
+            if cursor == 0 {
+                break;
+            }
+        }
+        assert_eq!(found, 300);
+        assert_eq!(cmd("EVAL").arg(FOLLOW_CURSOR).arg(0).query_async(&mut connection).await, Ok(300));
+        cmd("EVAL").arg(RESTART).arg(0).exec_async(&mut connection).await.unwrap();
+        assert_eq!(connection.keys::<_, Vec<String>>("*").await.unwrap(), [""; 0]);
+    }
+}
+
+#[tokio::test]
+async fn a_blocking_pop_writes_only_the_slot_of_the_first_key_with_an_element() {
+    let (served, _) = served(LEVEL_ATOMIC, None).await;
+    let mut client = TcpStream::connect(served.address).await.unwrap();
+    exchange(&mut client, b"RPUSH b 1 2\r\nRPUSH c 3\r\n", ":2\r\n:1\r\n").await;
+    served.store.read_only.lock().unwrap().extend([slot(b"a"), slot(b"c")]);
+    exchange(&mut client, b"BLPOP a b c 0\r\n", "*2\r\n$1\r\nb\r\n$1\r\n1\r\n").await;
+    exchange(&mut client, b"BLMPOP 0 3 a b c LEFT COUNT 5\r\n", "*2\r\n$1\r\nb\r\n*1\r\n$1\r\n2\r\n").await;
+}
