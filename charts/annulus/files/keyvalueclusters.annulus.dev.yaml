@@ -3203,13 +3203,12 @@ spec:
                 nullable: true
                 properties:
                   crossSlotTransactions:
-                    default: Batch
-                    description: |-
-                      What `EXEC`, scripts and commands such as `RENAME` do with keys of several hash slots, which cannot be changed in one
-                      step: `Batch` changes them slot by slot, `Refuse` answers `CROSSSLOT` as Redis Cluster does.
+                    description: How transactions on keys of several hash slots execute.
                     enum:
+                    - Atomic
                     - Batch
                     - Refuse
+                    nullable: true
                     type: string
                 type: object
               replaceAfter:
@@ -3810,6 +3809,11 @@ spec:
                   - type
                   type: object
                 type: array
+              dataLevel:
+                description: The data level in force.
+                format: int32
+                nullable: true
+                type: integer
               lastRebalance:
                 description: The last rebalance that came to its end.
                 nullable: true
