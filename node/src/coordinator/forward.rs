@@ -103,7 +103,9 @@ pub(super) fn unreachable(installed: &Installed, members: &[MemberIndex]) -> Req
 
 pub(super) fn from_failure(failure: Failure) -> RequestError {
     match failure::Code::try_from(failure.code) {
-        Ok(failure::Code::Overloaded) => RequestError::Overloaded("a replica's queue is full"),
+        Ok(failure::Code::Overloaded) => {
+            RequestError::Overloaded("another node's queue is full, or it could not lock hash slots in time")
+        }
         Ok(failure::Code::Invalid) => RequestError::Invalid(failure.message),
         Ok(failure::Code::Unavailable) => RequestError::Unavailable { got: 0, need: 1, missing: failure.message },
         Ok(failure::Code::DiskFull) => RequestError::DiskFull(failure.message),

@@ -2,11 +2,15 @@
 
 use super::cluster::written;
 use super::virtual_time::{VirtualRing, ask};
+use annulus_engine::DiskSpace;
+use annulus_node::replica::storage_key;
 use annulus_node::storage::{Change, Engine, Space};
 use annulus_redis::store::commit_record;
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::{Actor, Object, Payload, Value};
+use dynamo::preference::MemberIndex;
+use dynamo::ring::{PendingReplicas, Phase, RingView};
 use dynamo::token::slot;
 use dynamo::transaction::{BallotNumber, BatchId, Condition, Item, Proposal, Record};
 use futures::future::join_all;
@@ -115,6 +119,29 @@ async fn transactions_with_different_home_slots_on_the_same_keys_all_commit() {
     assert_eq!(counters(&ring, 0, &keys).await, [ROUNDS * NODES as u64; NODES]);
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_script_that_needs_another_slot_only_in_its_first_execution_commits() {
+    let ring = started().await;
+    let (key, other) = (led_by(&ring, 0), led_by(&ring, 1));
+    let mut client = ring.client(0).await;
+    // The slot's ballot is in force, so the first execution reads the leader's own copies.
+    client.incr::<_, _, ()>(&key, 1).await.unwrap();
+    // A plain write that only the other replicas have makes the leader execute again.
+    let newer = format!("{{{key}}}newer");
+    let [_, second, third] = replicas(&ring, &key)[..] else { unreachable!() };
+    let object = written(&Object::default(), 1, ring.now_ms(), b"1").encode();
+    let put = [Change::Put {
+        space: Space::Data,
+        key: storage_key(ring.view.token(newer.as_bytes()), newer.as_bytes()),
+        value: object,
+    }];
+    [second, third].into_iter().for_each(|node| ring.engines[node].commit(&put).unwrap());
+    let script = "if redis.call('EXISTS', KEYS[2]) == 0 then return redis.call('EXISTS', ARGV[1]) end
+        return redis.call('INCR', KEYS[1])";
+    let reply = cmd("EVAL").arg(script).arg(2).arg(&key).arg(&newer).arg(&other).query_async(&mut client).await;
+    assert_eq!(reply, Ok(2));
+}
+
 /// Stores an undecided intent that writes a key, at its replicas. Its own slot is the home slot of another attempt, in the first ballot.
 fn plant_intent(ring: &VirtualRing, key: &str, condition: Condition) {
     let ballot = BallotNumber { counter: 2, actor: Actor::of_transactions(9, 2) };
@@ -193,4 +220,54 @@ async fn a_transaction_reads_up_to_its_limit_however_the_bytes_are_spread_over_s
     let refused = total(&large).exec_async(&mut client).await.unwrap_err();
     assert!(refused.to_string().contains("hold more than"), "{refused}");
     assert_eq!(client.incr(0, 1).await, Ok(1), "the locks are released");
+}
+
+async fn fill_disks(ring: &VirtualRing, nodes: &[usize]) {
+    nodes
+        .iter()
+        .for_each(|&node| ring.engines[node].set_disk(DiskSpace { bytes_free: 64 << 20, bytes_total: 1 << 40 }));
+    // A node that has found plenty of space relies on that for 100 ms of real time.
+    std::thread::sleep(Duration::from_millis(150));
+    sleep(Duration::from_secs(3)).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn full_disks_refuse_a_transaction_as_a_whole_and_allow_deletions() {
+    let mut ring = VirtualRing::with(3, 64);
+    ring.limits.disk_reserve_bytes = 128 << 20;
+    ring.start().await;
+    let keys: Vec<String> = (0..3).map(|node| led_by(&ring, node)).collect();
+    fill_disks(&ring, &[1]).await;
+    for node in 0..3 {
+        assert_eq!(increment_all(ring.client(node).await, keys.clone()).await, Ok(vec![node as u64 + 1; 3]));
+    }
+    fill_disks(&ring, &[0, 2]).await;
+    let mut client = ring.client(0).await;
+    let refused = cmd("EVAL").arg("redis.call('DEL', KEYS[1]) redis.call('APPEND', KEYS[2], '0')").arg(2).clone();
+    for [deleted, appended] in [[0, 1], [1, 0]] {
+        let error =
+            refused.clone().arg(&keys[deleted]).arg(&keys[appended]).exec_async(&mut client).await.unwrap_err();
+        assert_eq!(error.code(), Some("DISKFULL"), "{error}");
+        assert_eq!(counters(&ring, 2, &keys).await, [3; 3]);
+    }
+    assert_eq!(pipe().atomic().del(&keys).query_async(&mut client).await, Ok((3,)));
+    assert_eq!(counters(&ring, 1, &keys).await, [0; 3]);
+}
+
+/// The new replica may decide the batch once its list serves.
+#[tokio::test(start_paused = true)]
+async fn a_batch_that_only_a_new_replica_had_room_for_has_an_unknown_outcome() {
+    let mut ring = VirtualRing::with(NODES, 64);
+    ring.limits.disk_reserve_bytes = 128 << 20;
+    let (serving, mut moving) = (replicas(&ring, "key"), ring.view.ring().clone());
+    let placement = &mut moving.partitions[ring.view.partition(ring.view.token(b"key")) as usize];
+    let new = (0..).map(MemberIndex).find(|member| !placement.names(*member)).unwrap();
+    placement.pending =
+        Some(PendingReplicas { phase: Phase::Filling, list: [&placement.preference[..2], &[new]].concat() });
+    ring.view = RingView::new(moving).unwrap();
+    ring.start().await;
+    let mut client = ring.client(serving[0]).await;
+    assert_eq!(client.append("key", "a").await, Ok(1));
+    fill_disks(&ring, &serving).await;
+    assert_eq!(client.append::<_, _, ()>("key", "b").await.unwrap_err().code(), Some("UNCERTAIN"));
 }

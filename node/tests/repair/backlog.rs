@@ -5,6 +5,7 @@ use super::virtual_time::{START_MS, VirtualRing};
 use annulus_node::storage::{Engine, ScanRange, Space};
 use annulus_redis::collections::PageKey;
 use dynamo::object::{Object, Payload};
+use dynamo::ring::{LEVEL_NOTES, Ring, RingView};
 use futures::future::join_all;
 use futures::{FutureExt, StreamExt};
 use redis::aio::{MultiplexedConnection, PubSub};
@@ -179,6 +180,8 @@ async fn keys_expire_while_a_node_is_down_and_tombstones_pile_up() {
 async fn moves_are_finished_while_a_node_is_down_and_flushed_keys_pile_up() {
     const JOBS: usize = 100;
     let mut ring = VirtualRing::new();
+    // At higher levels a move is one transaction, and leaves nothing to finish.
+    ring.view = RingView::new(Ring { level: LEVEL_NOTES, ..ring.view.ring().clone() }).unwrap();
     ring.plant(names("planted", BACKLOG), &written(&Object::default(), 1, START_MS - 100_000, b"value"));
     ring.start().await;
     let (mut client, queues, taken) = (ring.client(0).await, names("queue", JOBS), names("taken", JOBS));

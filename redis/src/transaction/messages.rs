@@ -55,6 +55,9 @@ pub(crate) struct Program {
     /// Like `listings`, for those that are not [complete](Listing::is_complete). Earlier releases would take them for complete.
     #[prost(message, repeated, tag = "14")]
     pub(crate) partial_listings: Vec<Listing>,
+    /// Whether all its commands together have the time limit of one script.
+    #[prost(bool, tag = "15")]
+    pub(crate) is_time_limited: bool,
 }
 
 /// A key, and when it was written.

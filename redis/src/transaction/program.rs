@@ -25,6 +25,7 @@ use dynamo::hlc::Hlc;
 use dynamo::object::Object;
 use prost::Message;
 use std::sync::Arc;
+use std::time::Instant;
 use xxhash_rust::xxh3::Xxh3;
 
 /// Tells one state of a key from any other. What replicas remember of earlier deletions plays no part, since they forget it at
@@ -109,7 +110,12 @@ impl Programs for Runner {
                 sweep::remove_fields(&store, &program.expired).unwrap_or_else(Reply::from).encoded(protocol),
             );
         }
+        let deadline = program.is_time_limited.then(|| Instant::now() + script::TIME_MAX);
         for Command { arguments, database } in &program.commands {
+            if deadline.is_some_and(|deadline| Instant::now() > deadline) {
+                store.refuse(script::STOPPED.to_owned());
+                break;
+            }
             let database = Database::numbered(*database).unwrap_or_default();
             let mut scope = Scope { database, protocol, ..Scope::default() };
             let reply = found(arguments).and_then(|spec| match spec.id {

@@ -107,6 +107,35 @@ async fn an_exec_beyond_the_limits_of_a_transaction_executes_slot_by_slot_unless
 }
 
 #[tokio::test]
+async fn a_pipeline_of_scripts_without_keys_may_exceed_the_limits_of_a_transaction_too() {
+    let (_served, mut connection) = served(LEVEL_ATOMIC, None).await;
+    let mut large = pipe();
+    for key in ["a", "b", "c"] {
+        large.atomic().cmd("EVAL").arg("return redis.call('SETRANGE', ARGV[1], 7000000, 'x')").arg(0).arg(key);
+    }
+    assert_eq!(large.query_async(&mut connection).await, Ok(vec![7_000_001; 3]));
+}
+
+#[tokio::test]
+async fn a_bulk_exec_that_executes_for_too_long_is_split() {
+    const BUSY: &str = "while os.clock() < 0.02 do end return redis.call('INCR', KEYS[1])";
+    let (served, mut connection) = served(LEVEL_ATOMIC, None).await;
+    let mut bulk = pipe();
+    (0..65).for_each(|key| _ = bulk.atomic().cmd("EVAL").arg(BUSY).arg(1).arg(key));
+    assert_eq!(bulk.query_async(&mut connection).await, Ok(vec![1; 65]));
+    assert_eq!(served.store.transactions.load(SeqCst), 1 + 65);
+}
+
+#[tokio::test]
+async fn a_watched_slot_is_not_moved_past_the_writes_that_its_sort_reads() {
+    let (served, _) = served(LEVEL_NOTES, None).await;
+    let mut client = TcpStream::connect(served.address).await.unwrap();
+    exchange(&mut client, b"MSET w_1 1 w_2 2\r\nRPUSH l 1 2\r\nWATCH l\r\n", "+OK\r\n:2\r\n+OK\r\n").await;
+    let replies = "+OK\r\n+QUEUED\r\n+QUEUED\r\n*2\r\n+OK\r\n*2\r\n$1\r\n2\r\n$1\r\n1\r\n";
+    exchange(&mut client, b"MULTI\r\nSET w_1 9\r\nSORT l BY w_*\r\nEXEC\r\n", replies).await;
+}
+
+#[tokio::test]
 async fn a_key_that_expires_while_a_script_runs_does_not_fail_it() {
     let (served, _) = served(LEVEL_NOTES, None).await;
     let mut client = TcpStream::connect(served.address).await.unwrap();

@@ -175,7 +175,7 @@ impl Coordinator {
             leader.decide(objects.into_iter().map(item).collect(), own_hashes, replicas.unwrap_or(0)).await;
         if let Err(BallotError::DiskFull { is_accepted: false, .. }) = decided {
             // No holder has it, so it will never be decided.
-            (batch.proposed, locks.outcome) = (None, Outcome::Aborted);
+            batch.proposed = None;
         }
         decided?;
         locks.outcome = Outcome::Committed;
@@ -385,7 +385,8 @@ impl Run {
     ) -> Result<(), BallotError> {
         let (replica, home) = (self.copies.replica.clone(), self.copies.home);
         replica.announced_flushes().wait(keys.iter()).await;
-        if keys.iter().all(|key| slot(key) == home) {
+        // Locks remain from an earlier execution of the batch, even if this one needs none.
+        if locks.is_empty() && keys.iter().all(|key| slot(key) == home) {
             return self.read_home(leader, keys).await;
         }
         let (mut own, others): (BTreeSet<_>, BTreeSet<_>) = keys.into_iter().partition(|key| slot(key) == home);

@@ -80,7 +80,7 @@ impl Coordinator {
                 .into_iter()
                 .map(|(member, message)| self.ask_holder(placement, member, message));
             let mut answers: FuturesUnordered<_> = asked.collect();
-            let (mut disk_full, mut is_open) = (None, false);
+            let (mut disk_full, mut is_open, mut is_accepted) = (None, false, false);
             let step = loop {
                 let Ok(Some((member, answer))) = timeout_at(until, answers.next()).await else {
                     missing.push(String::from("no answer in time"));
@@ -105,6 +105,8 @@ impl Coordinator {
                     };
                     missing.push(format!("{} ({why})", placement.installed.name(member)));
                 });
+                // In any list: a new member that alone has the batch may decide it once its list serves.
+                is_accepted |= answer.is_ok();
                 match proposer.on_reply(question, member, answer.ok()) {
                     Step::Waiting => {}
                     // Whether any has accepted it is known soon.
@@ -125,7 +127,7 @@ impl Coordinator {
                 Step::Failed { .. } if proposer.has_differed() => return Err(BallotError::Differs),
                 Step::Failed { got, need } => {
                     if let Some(why) = disk_full.filter(|_| newer.is_none() && !is_open) {
-                        return Err(BallotError::DiskFull { why, is_accepted: got > 0 });
+                        return Err(BallotError::DiskFull { why, is_accepted });
                     }
                     let error = RequestError::Unavailable { got, need, missing: missing.join(", ") };
                     return Err(newer.map_or(error.into(), AttemptError::RingChanged).into());

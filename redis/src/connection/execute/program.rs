@@ -57,12 +57,22 @@ pub(super) async fn in_one_step(
     commands: &mut [Command],
     watched: Vec<Watched>,
 ) -> Result<bool, CommandError> {
+    run_commands(server, commands, Program { watched, ..Program::default() }).await
+}
+
+/// Like [`in_one_step`], with the watched keys and the limits of a program that has no commands yet.
+pub(super) async fn run_commands(
+    server: &Server,
+    commands: &mut [Command],
+    mut program: Program,
+) -> Result<bool, CommandError> {
+    let watched = &program.watched;
     let loads = |command: &Command| matches!(command.spec.id, Id::Script | Id::Function);
     // What these load is there before the step.
-    if !watched.is_empty() && commands.iter().any(loads) && !are_unchanged(server, &watched).await? {
+    if !watched.is_empty() && commands.iter().any(loads) && !are_unchanged(server, watched).await? {
         return Ok(false);
     }
-    let mut keys = stored_keys(commands, &watched).unwrap_or_default();
+    let mut keys = stored_keys(commands, watched).unwrap_or_default();
     let is_atomic = server.is_atomic_across_slots();
     match commands {
         // The wait queue of a blocked client is at the leader of its source.
@@ -75,8 +85,7 @@ pub(super) async fn in_one_step(
     let only_reads =
         commands.iter().all(|command| command.outcome.is_some() || command.spec.access == Access::Read);
     let scope = commands.last().map(|command| command.scope).unwrap_or_default();
-    let mut program =
-        Program { protocol: scope.protocol.number(), watched, several_slots: is_atomic, ..Program::default() };
+    (program.protocol, program.several_slots) = (scope.protocol.number(), is_atomic);
     let script = commands.iter().find(|command| command.spec.group == "scripting");
     program.user = script.map(user_of).unwrap_or_default();
     let user = script.and_then(|script| script.user.clone());

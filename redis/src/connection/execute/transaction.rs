@@ -3,9 +3,9 @@
 //! An `EXEC` is one transaction if its keys are in one hash slot. Over several slots that depends on [`CrossSlotTransactions`]. Otherwise it
 //! executes slot by slot: consecutive commands on one slot are one transaction.
 
-use super::program::{are_of_one_slot, are_unchanged, fail, in_one_step, stored_keys};
+use super::program::{are_of_one_slot, are_unchanged, fail, in_one_step, run_commands, stored_keys};
 use super::run_without_blocking;
-use crate::catalogue::table::Access;
+use crate::catalogue::table::{Access, Id, Spec};
 use crate::commands::store::read_strictly;
 use crate::config::CrossSlotTransactions;
 use crate::database::Database;
@@ -14,8 +14,9 @@ use crate::protocol::reply::Reply;
 use crate::state::command::{Command, Transaction};
 use crate::state::server::Server;
 use crate::store::{RequestError, WRITTEN_BYTES_MAX};
-use crate::transaction::messages::Watched;
+use crate::transaction::messages::{Program, Watched};
 use crate::transaction::program::state_hash;
+use crate::transaction::script;
 use bytes::Bytes;
 use dynamo::token::slot;
 use std::collections::HashSet;
@@ -23,8 +24,8 @@ use std::sync::atomic::Ordering::Relaxed;
 
 /// An `EXEC` without `WATCH` that has more keys executes slot by slot: it might not commit within the request timeout.
 const ATOMIC_KEYS_MAX: usize = 5000;
-/// Above either of these it also does so if it gets no locks or no memory in time. A smaller one fails instead.
-const BULK_KEYS: usize = 64;
+/// With more keys, commands or bytes than these, it also does so if it runs out of time or memory. A smaller one fails instead.
+const BULK_COUNT: usize = 64;
 const BULK_BYTES: usize = 1 << 20;
 
 /// `WATCH key [key …]`: records the state of the keys that are not watched yet. It reads from a majority, as a transaction does.
@@ -55,7 +56,7 @@ pub(super) async fn exec(server: &Server, command: &mut Command) -> Result<Reply
         Some(keys) if keys.is_empty() && mode != CrossSlotTransactions::Atomic => {
             slot_by_slot(server, commands, watched).await?
         }
-        Some(keys) if are_of_one_slot(&keys) => in_one_step(server, commands, watched).await?,
+        Some(keys) if !keys.is_empty() && are_of_one_slot(&keys) => in_one_step(server, commands, watched).await?,
         _ if mode == CrossSlotTransactions::Refuse => return Err(CommandError::CrossSlot),
         Some(_) if !watched.is_empty() && server.is_atomic_across_slots() => {
             in_one_step(server, commands, watched).await?
@@ -86,16 +87,22 @@ async fn try_atomically(server: &Server, commands: &mut [Command], keys: usize) 
     if keys > ATOMIC_KEYS_MAX || bytes > WRITTEN_BYTES_MAX {
         return Ok(false);
     }
-    match in_one_step(server, commands, Vec::new()).await {
+    let is_bulk = keys.max(commands.len()) > BULK_COUNT || bytes > BULK_BYTES;
+    match run_commands(server, commands, Program { is_time_limited: is_bulk, ..Program::default() }).await {
+        // A pause of a node can cause these, and must not split a small transaction.
+        Err(CommandError::Text(why)) if why == script::STOPPED && !is_bulk => Err(CommandError::Text(why)),
+        Err(CommandError::Request(RequestError::Overloaded(_))) if is_bulk => Ok(false),
         Err(
             CommandError::Text(_)
             | CommandError::Request(RequestError::Invalid(_) | RequestError::KeyTooLong { .. }),
         ) => Ok(false),
-        Err(CommandError::Request(RequestError::Overloaded(_))) if keys > BULK_KEYS || bytes > BULK_BYTES => {
-            Ok(false)
-        }
         executed => executed,
     }
+}
+
+/// Whether a command may touch keys that are not among its arguments.
+fn names_only_some_keys(spec: &Spec) -> bool {
+    spec.group == "scripting" || matches!(spec.id, Id::Sort | Id::SortRo)
 }
 
 /// Executes commands without a transaction around all of them. `false`: a watched key has changed, and nothing was written.
@@ -110,7 +117,7 @@ async fn slot_by_slot(
         return Ok(false);
     }
     // Commands on different slots commute. None is moved past one that may touch any slot.
-    let has_one_slot = |command: &&Command| command.slot().is_some() && command.spec.group != "scripting";
+    let has_one_slot = |command: &&Command| command.slot().is_some() && !names_only_some_keys(command.spec);
     let movable = commands.iter().take_while(|command| command.outcome.is_some() || has_one_slot(command)).count();
     let watched_slots: HashSet<u16> = watched.iter().map(|watched| slot(&watched.key)).collect();
     let rank = |command: &Command| command.slot().filter(|slot| watched_slots.contains(slot)).unwrap_or(u16::MAX);

@@ -31,7 +31,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// Longest that a script runs.
-const TIME_MAX: Duration = Duration::from_secs(1);
+pub(super) const TIME_MAX: Duration = Duration::from_secs(1);
+/// The error of a script that exceeds it.
+pub(crate) const STOPPED: &str =
+    "ERR the script was stopped: it ran for longer than a second; nothing was written";
 /// Most memory that an interpreter takes, in bytes.
 const BYTES_MAX: usize = 64 << 20;
 /// Most bytes that one call of a library makes, and that a script sends as messages.
@@ -302,7 +305,7 @@ fn look_at(lua: &Lua) -> mlua::Result<VmState> {
     if running.stopped.is_none() && running.since.elapsed() < time_max {
         return Ok(VmState::Continue);
     }
-    running.stopped = Some("ERR the script was stopped: it ran for longer than a second; nothing was written");
+    running.stopped = Some(STOPPED);
     drop(running);
     lua.set_global_hook(HookTriggers::EVERY_LINE.every_nth_instruction(1), |lua, _| look_at(lua))?;
     Err(mlua::Error::runtime("stopped"))
