@@ -208,6 +208,9 @@ impl Coordinator {
             }
             objects.push(found::Object { at, object });
         }
+        if read.bytes_max > 0 && bytes as u64 > read.bytes_max {
+            return Ok(reply::Result::TooLarge(bytes as u64));
+        }
         let readers = self.lease_readers(read.items.iter().map(|item| &item.key));
         Ok(reply::Result::Found(Found { objects, readers }))
     }

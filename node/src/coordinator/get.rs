@@ -3,8 +3,10 @@
 //! these messages.
 //!
 //! `repair` merges the answers, and makes sure that later reads find the result. `fallbacks` completes a read when too few replicas are up.
+//! `large` fetches large objects a few at a time.
 
 mod fallbacks;
+mod large;
 mod repair;
 
 use super::attempt::AttemptError;
@@ -393,16 +395,12 @@ impl QuorumRead {
         if self.keys[0].may_have_lease {
             self.coordinator.misses_lease(&peer);
         }
-        let item = |(at, key_read): (usize, &KeyRead)| read::Item {
-            key: key_read.key.clone(),
-            placement_epoch: key_read.placement_epoch,
-            known: self.here.as_ref().map(|here| here[at].hash),
+        let (quorum_read, asked) = (self.clone(), peer.clone());
+        let on_reply = move |answer| match answer {
+            Ok(reply::Result::TooLarge(bytes)) => quorum_read.fetch_large(member, asked, bytes),
+            answer => quorum_read.take(member, answer),
         };
-        let read = Read { items: self.keys.iter().enumerate().map(item).collect() };
-        let placement_epoch = self.keys.iter().map(|key_read| key_read.placement_epoch).max().unwrap_or_default();
-        let quorum_read = self.clone();
-        let on_reply = move |answer| quorum_read.take(member, answer);
-        match peer.send(Bytes::new(), placement_epoch, Operation::Read(read), on_reply) {
+        match self.send(&peer, large::SMALL_BYTES_MAX, on_reply) {
             Ok(()) => {
                 state.asked.push(peer);
                 state.awaited += 1;
@@ -412,6 +410,23 @@ impl QuorumRead {
                 self.failed(state, member, &error);
             }
         }
+    }
+
+    /// Sends the read to a replica. `bytes_max`: see [`Read::bytes_max`].
+    fn send(
+        &self,
+        peer: &Arc<Peer>,
+        bytes_max: u64,
+        on_reply: impl FnOnce(Answer) + Send + 'static,
+    ) -> Result<(), PeerError> {
+        let item = |(at, key_read): (usize, &KeyRead)| read::Item {
+            key: key_read.key.clone(),
+            placement_epoch: key_read.placement_epoch,
+            known: self.here.as_ref().map(|here| here[at].hash),
+        };
+        let read = Read { items: self.keys.iter().enumerate().map(item).collect(), bytes_max };
+        let placement_epoch = self.keys.iter().map(|key_read| key_read.placement_epoch).max().unwrap_or_default();
+        peer.send(Bytes::new(), placement_epoch, Operation::Read(read), on_reply)
     }
 
     /// A member has not answered: another one is asked.

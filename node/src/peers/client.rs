@@ -35,6 +35,8 @@ const RETRY_MIN: Duration = Duration::from_millis(50);
 const RETRY_MAX: Duration = Duration::from_millis(500);
 /// Most messages about what commands do to keys that the peer has yet to confirm. There are none of what is done meanwhile.
 const EVENTS_MAX: u32 = 10_000;
+/// Most bytes of large replies in flight from one peer. Its other replies wait behind this much at most, or behind one larger reply.
+const LARGE_REPLY_BYTES_MAX: u32 = 2 << 20;
 /// Requests that go into one frame at most.
 const BATCH_REQUESTS_MAX: usize = 512;
 /// Bytes that go into one frame, give or take one request.
@@ -67,6 +69,8 @@ pub struct Peer {
     requests_max: usize,
     /// For messages about what commands do to keys, each until it is confirmed.
     event_permits: Arc<Semaphore>,
+    /// One permit for each byte.
+    large_reply_permits: Arc<Semaphore>,
     pub(super) pending: PendingRequests,
     /// For pages and digests: a connection of its own, so that bulk does not stand in the way of requests.
     bulk: OnceCell<Channel>,
@@ -99,6 +103,7 @@ impl Peer {
             unanswered_bytes: UnansweredBytes::new(unanswered_bytes, limits.peer_queue_bytes_max),
             requests_max: limits.peer_requests_max,
             event_permits: Arc::new(Semaphore::new(EVENTS_MAX as usize)),
+            large_reply_permits: Arc::new(Semaphore::new(LARGE_REPLY_BYTES_MAX as usize)),
             pending: PendingRequests::default(),
             bulk: OnceCell::new(),
             up: AtomicBool::new(false),
@@ -118,6 +123,12 @@ impl Peer {
         // Those of one large command are sent together.
         let permits = u32::try_from(messages).map_or(EVENTS_MAX, |messages| messages.min(EVENTS_MAX));
         self.event_permits.clone().try_acquire_many_owned(permits).ok().map(Arc::new)
+    }
+
+    /// Waits, in order of arrival, until the stream has room for a large reply. Hold the result until that reply has arrived.
+    pub async fn reserve_large_reply(&self, bytes: u64) -> Option<OwnedSemaphorePermit> {
+        let permits = u32::try_from(bytes).unwrap_or(u32::MAX).min(LARGE_REPLY_BYTES_MAX);
+        self.large_reply_permits.clone().acquire_many_owned(permits).await.ok()
     }
 
     /// Identity of its data directory.

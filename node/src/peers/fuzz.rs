@@ -47,6 +47,7 @@ fn request(noise: &mut Noise) -> Request {
         0 => None,
         1 => Some(Operation::Store(bytes(noise))),
         2 => Some(Operation::Read(Read {
+            bytes_max: 0,
             items: (0..noise.below(3))
                 .map(|_| read::Item {
                     key: bytes(noise),

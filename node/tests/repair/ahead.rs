@@ -28,7 +28,7 @@ async fn only_requests_about_changed_lists_wait_for_the_ring_of_their_sender() {
     let mut sender = Sender::new(&cluster, &newer, incarnation(0)).await;
     let request = |id, key: &Bytes, placement_epoch| {
         let items = vec![read::Item { key: key.clone(), placement_epoch, ..read::Item::default() }];
-        let operation = Some(Operation::Read(Read { items }));
+        let operation = Some(Operation::Read(Read { items, bytes_max: 0 }));
         Request { id, placement_epoch, operation, ..Request::default() }
     };
     let requests = vec![request(1, &changed, newer.epoch), request(2, &same, newer.epoch - 1)];

@@ -18,6 +18,7 @@ mod flushed;
 mod guarantees;
 mod hinted;
 mod large;
+mod large_replies;
 mod leaving;
 mod members;
 mod notes;

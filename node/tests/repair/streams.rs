@@ -95,7 +95,7 @@ async fn requests_that_wait_for_others_do_not_hold_up_those_behind_them() {
 
     let read = read::Item { key, placement_epoch: ring.epoch, ..read::Item::default() };
     for id in 0..READS {
-        stream.send(frame(2 + id, Operation::Read(Read { items: vec![read.clone()] }))).await;
+        stream.send(frame(2 + id, Operation::Read(Read { items: vec![read.clone()], bytes_max: 0 }))).await;
     }
     stream.send(frame(2 + READS, Operation::Read(Read::default()))).await;
     let first = tokio::time::timeout(PATIENCE, stream.replies()).await.unwrap();

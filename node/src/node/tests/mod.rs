@@ -248,7 +248,7 @@ impl Holder {
             placement_epoch: self.view.epoch(),
             known: None,
         };
-        let asked = self.ask(Operation::Read(Read { items: keys.iter().map(item).collect() }));
+        let asked = self.ask(Operation::Read(Read { items: keys.iter().map(item).collect(), bytes_max: 0 }));
         Box::pin(async move {
             let answer = asked.await;
             let reply::Result::Found(found) = answer else { panic!("{answer:?}") };
