@@ -83,6 +83,10 @@ impl Flushed {
         Hlc(until.map_or(0, |until| until.load(SeqCst)))
     }
 
+    fn hides(&self, key: &[u8], object: &Object) -> bool {
+        object.max_timestamp().is_some_and(|newest| newest <= self.of(key))
+    }
+
     /// Whether something may be left anywhere.
     pub(super) fn is_any_left(&self) -> bool {
         self.left.iter().any(|left| left.load(SeqCst) > 0)
@@ -184,7 +188,7 @@ impl Replica {
     /// Whether all of an object is.
     #[must_use]
     pub fn hides(&self, key: &[u8], object: &Object) -> bool {
-        object.max_timestamp().is_some_and(|newest| self.is_flushed(key, newest))
+        self.flushed.hides(key, object)
     }
 
     /// An object as it is shown: without what is gone.
@@ -267,15 +271,14 @@ impl Replica {
         let left = &self.flushed.left[slot];
         let noted = left.load(SeqCst);
         let (first, last) = slot_tokens(u16::try_from(slot).unwrap_or_default());
-        let until = self.flushed_until();
+        let flushed = self.flushed.clone();
         let look = move |engine: &dyn Engine| {
             let (mut shown, mut is_left) = (0, false);
             engine.visit(Space::Data, &ScanRange::tokens(first, last), &mut |storage_key, encoded| {
                 if let Some((_, key)) = token_and_key(storage_key)
                     && let Ok(object) = Object::decode(Bytes::copy_from_slice(encoded))
                 {
-                    let until = until.get(usize::from(Database::of(key).number())).copied().unwrap_or(0);
-                    let is_hidden = object.max_timestamp().is_some_and(|newest| newest <= Hlc(until));
+                    let is_hidden = flushed.hides(key, &object);
                     is_left |= is_hidden;
                     shown += u64::from(!is_hidden && !is_of_another(key) && object.visible(0).is_some());
                 }
