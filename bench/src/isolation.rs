@@ -2,6 +2,7 @@
 //! A redis-server gets the same load in the same run.
 
 use crate::process::peak_resident_bytes;
+use crate::report::median;
 use crate::ring::Ring;
 use crate::systems::{Process, node_program};
 use anyhow::{Context, bail, ensure};
@@ -90,6 +91,8 @@ struct Figures {
     /// Relative throughput afterwards, while its connections stay open.
     after: Vec<f64>,
     errors: u64,
+    /// The slowest request of a well-behaved client in any measurement.
+    slowest: Duration,
 }
 
 /// Runs each misbehaving client against a new ring of four nodes and a new redis-server in turns, and prints a table.
@@ -98,9 +101,9 @@ struct Figures {
 /// When a server cannot be started, or a check of `--strict` fails.
 pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     println!(
-        "| beside | server | alone, ops/s | ratio during | ratio after | errors | peak RSS, MiB | limit, MiB |"
+        "| beside | server | alone, ops/s | ratio during | ratio after | errors | slowest request, ms | peak RSS, MiB | limit, MiB |"
     );
-    println!("|---|---|---:|---:|---:|---:|---:|---:|");
+    println!("|---|---|---:|---:|---:|---:|---:|---:|---:|");
     let selected = if arguments.only.is_empty() { Misbehaviour::value_variants() } else { &arguments.only };
     for &misbehaviour in selected {
         let limit_mib = if matches!(misbehaviour, Misbehaviour::ReplyQueues) { 256 } else { 1024 };
@@ -174,8 +177,9 @@ impl Figures {
             let (result, mut operations) = (other(), 0);
             stop.store(true, Relaxed);
             for client in clients {
-                let (done, failed) = client.join().map_err(|_| anyhow::anyhow!("a client panicked"))?;
+                let (done, failed, slowest) = client.join().map_err(|_| anyhow::anyhow!("a client panicked"))?;
                 (operations, self.errors) = (operations + done, self.errors + failed);
+                self.slowest = self.slowest.max(slowest);
             }
             Ok((operations as f64 / began.elapsed().as_secs_f64(), result?))
         })
@@ -184,7 +188,7 @@ impl Figures {
     /// The medians and the errors, as cells of the table.
     fn cells(self) -> String {
         let [alone, during, after] = [self.alone, self.during, self.after].map(median);
-        format!("{alone:.0} | {during:.2} | {after:.2} | {}", self.errors)
+        format!("{alone:.0} | {during:.2} | {after:.2} | {} | {}", self.errors, self.slowest.as_millis())
     }
 }
 
@@ -202,11 +206,6 @@ fn idle(connections: Vec<TcpStream>) -> Step {
         let _open = &connections;
         Ok(())
     })
-}
-
-fn median(mut values: Vec<f64>) -> f64 {
-    values.sort_by(f64::total_cmp);
-    values.get(values.len() / 2).copied().unwrap_or(f64::NAN)
 }
 
 fn start_ring(directory: &Path, memory_bytes: usize) -> anyhow::Result<(Ring, Target)> {
@@ -264,9 +263,10 @@ fn key_held_elsewhere(connection: &mut Connection) -> anyhow::Result<String> {
     bail!("the first node has a replica of every key")
 }
 
-/// One well-behaved client: a write, an increment, a read of 100 KB, and pipelines of 4 small reads. Returns its operations and errors.
-fn work(client: usize, mut connection: Connection, stop: &AtomicBool) -> (u64, u64) {
-    let (mut operations, mut errors) = (0, 0);
+/// One well-behaved client: a write, an increment, a read of 100 KB, and pipelines of 4 small reads. Returns its operations, its errors,
+/// and its highest latency.
+fn work(client: usize, mut connection: Connection, stop: &AtomicBool) -> (u64, u64, Duration) {
+    let (mut operations, mut errors, mut slowest) = (0, 0, Duration::ZERO);
     for turn in (0..).take_while(|_| !stop.load(Relaxed)) {
         let key = |offset: usize| format!("key:{client}:{}", (turn / 8 + offset) % 100);
         let mut request = redis::pipe();
@@ -276,6 +276,7 @@ fn work(client: usize, mut connection: Connection, stop: &AtomicBool) -> (u64, u
             2 => request.get("page"),
             _ => (0..4).fold(&mut request, |request, offset| request.get(key(offset))),
         };
+        let sent = Instant::now();
         match request.exec(&mut connection) {
             Ok(()) => operations += request.len() as u64,
             Err(error) => {
@@ -285,8 +286,9 @@ fn work(client: usize, mut connection: Connection, stop: &AtomicBool) -> (u64, u
                 errors += 1;
             }
         }
+        slowest = slowest.max(sent.elapsed());
     }
-    (operations, errors)
+    (operations, errors, slowest)
 }
 
 impl Misbehaviour {

@@ -1,10 +1,12 @@
 //! Processor time and memory of processes, as Linux counts them.
 
 use anyhow::Context;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// Linux counts processor time in hundredths of a second here, whatever the machine.
 const TICK: Duration = Duration::from_millis(10);
+/// The interval over which [`until_idle`] measures.
+const IDLE_WINDOW: Duration = Duration::from_secs(2);
 
 /// Processor time of all threads of these processes, user and system.
 ///
@@ -12,6 +14,22 @@ const TICK: Duration = Duration::from_millis(10);
 /// When one of them is gone.
 pub fn processor_time(pids: &[u32]) -> anyhow::Result<Duration> {
     pids.iter().map(|pid| of_process(&pid.to_string())).sum()
+}
+
+/// Waits until these processes use less than a tenth of a core. Returns `false` if they are still busy after the timeout.
+///
+/// # Errors
+/// When one of them is gone.
+pub fn until_idle(pids: &[u32], timeout: Duration) -> anyhow::Result<bool> {
+    let began = Instant::now();
+    while began.elapsed() < timeout {
+        let before = processor_time(pids)?;
+        std::thread::sleep(IDLE_WINDOW);
+        if processor_time(pids)?.saturating_sub(before) < IDLE_WINDOW / 10 {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Processor time of all threads of this process, user and system.

@@ -1,6 +1,6 @@
 //! A ring of `annulus-node dev` that is changed while it runs.
 
-use crate::process::processor_time;
+use crate::process::until_idle;
 use crate::systems::{Process, node_program};
 use anyhow::{bail, ensure};
 use std::path::{Path, PathBuf};
@@ -9,9 +9,6 @@ use std::time::{Duration, Instant};
 
 /// How long a change may take.
 const CHANGE_MAX: Duration = Duration::from_secs(3600);
-
-/// Nodes that take less than a tenth of a processor over so long are idle.
-const IDLE_WINDOW: Duration = Duration::from_secs(2);
 
 /// A running ring.
 pub struct Ring {
@@ -97,16 +94,9 @@ impl Ring {
 
     /// Waits until the nodes do next to nothing.
     pub fn until_idle(&self) -> anyhow::Result<()> {
-        let began = Instant::now();
         let pids: Vec<u32> = self.status()?.nodes.iter().filter_map(|node| node.pid).collect();
-        while began.elapsed() < CHANGE_MAX {
-            let before = processor_time(&pids)?;
-            std::thread::sleep(IDLE_WINDOW);
-            if processor_time(&pids)?.saturating_sub(before) < IDLE_WINDOW / 10 {
-                return Ok(());
-            }
-        }
-        bail!("the nodes have not come to rest within {CHANGE_MAX:?}")
+        ensure!(until_idle(&pids, CHANGE_MAX)?, "the nodes are still busy after {CHANGE_MAX:?}");
+        Ok(())
     }
 
     /// Changes the ring to so many nodes and replicas, and waits until it is as asked.

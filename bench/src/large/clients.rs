@@ -10,6 +10,8 @@ use std::time::Instant;
 pub const VALUE_BYTES: usize = 500;
 const LOADERS: u32 = 8;
 const PIPELINE: usize = 64;
+/// A pipeline may time out on a busy machine, which should not end a long load.
+const LOAD_ATTEMPTS: u32 = 5;
 
 /// Clients that send one command at a time, each for a random key.
 #[derive(Clone, Copy)]
@@ -56,7 +58,15 @@ pub fn fill(address: &str, keys: u32) -> anyhow::Result<()> {
                 random.fill_bytes(&mut value);
                 pipeline.set(KeySpace::key(key), &value[..]).ignore();
             }
-            pipeline.exec(&mut connection).context("loading the keys")?;
+            for attempts_left in (0..LOAD_ATTEMPTS).rev() {
+                match pipeline.exec(&mut connection) {
+                    Ok(()) => break,
+                    Err(error) if attempts_left > 0 => {
+                        eprintln!("loading, to be retried: {:.200}", error.to_string())
+                    }
+                    Err(error) => return Err(error).context("loading the keys"),
+                }
+            }
         }
         anyhow::Ok(())
     };

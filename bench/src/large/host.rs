@@ -1,5 +1,6 @@
 //! The surroundings of a server: a memory limit that includes the page cache, and a disk that may be slow.
 
+use crate::process::peak_resident_bytes;
 use crate::systems::until_ready;
 use anyhow::{Context, ensure};
 use nix::sys::signal::{Signal, kill};
@@ -66,6 +67,12 @@ impl Host {
             ensure!(pids.is_empty(), "{pids:?} are left");
             Ok(())
         })
+    }
+
+    /// The highest peak of resident memory among the running processes.
+    pub fn peak_memory_mib(&self) -> anyhow::Result<f64> {
+        let peaks: anyhow::Result<Vec<u64>> = self.pids()?.into_iter().map(peak_resident_bytes).collect();
+        Ok((peaks?.into_iter().max().unwrap_or(0) >> 20) as f64)
     }
 
     /// Bytes that the running processes have written to disks.

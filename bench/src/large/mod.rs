@@ -4,7 +4,8 @@ mod clients;
 mod host;
 
 use crate::keys::KeySpace;
-use crate::process::{peak_resident_bytes, processor_time};
+use crate::process::{processor_time, until_idle};
+use crate::report::median;
 use crate::ring::Ring;
 use crate::systems::{Process, node_program};
 use anyhow::{Context, ensure};
@@ -41,6 +42,9 @@ pub struct Arguments {
     /// Instead of the comparison, scale a ring from three nodes to five under load.
     #[arg(long)]
     scale: bool,
+    /// Keep the data of Annulus in this directory. `--scale` loads no keys if an earlier run has left them there.
+    #[arg(long)]
+    keep: Option<PathBuf>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -66,6 +70,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     if arguments.scale {
         return scale(arguments);
     }
+    ensure!(!arguments.keep.as_deref().is_some_and(Path::exists), "the directory of --keep exists; delete it");
     let has_kvrocks = Command::new(&arguments.kvrocks).arg("--version").output().is_ok();
     let systems = [System::Annulus].into_iter().chain(has_kvrocks.then_some(System::Kvrocks));
     let mut columns = Vec::new();
@@ -97,7 +102,7 @@ impl Server<'_> {
         note("keys loaded a second", f64::from(keys) / began.elapsed().as_secs_f64());
         let data_bytes = f64::from(keys) * (KeySpace::key(0).len() + VALUE_BYTES) as f64;
         note("bytes written ÷ data, while loading", self.host.written_bytes()? as f64 / data_bytes);
-        note("peak resident memory while loading, MiB", self.peak_memory_mib()?);
+        note("peak resident memory while loading, MiB", self.host.peak_memory_mib()?);
         if self.system == System::Kvrocks {
             drop(server);
             server = self.start(Disk::Local, true)?;
@@ -120,7 +125,7 @@ impl Server<'_> {
         let beside = || Ok(both(|| self.load(CACHED), || self.load(reads))?.0.latency_ms(0.5));
         note("the same, beside the random `GET`s", self.median(beside)?);
         note("`SET`s of existing keys a second, network volume", self.median(|| Ok(self.load(writes)?.rate()))?);
-        note("peak resident memory on the network volume, MiB", self.peak_memory_mib()?);
+        note("peak resident memory on the network volume, MiB", self.host.peak_memory_mib()?);
         Ok(figures)
     }
 
@@ -128,7 +133,7 @@ impl Server<'_> {
     fn start(&self, disk: Disk, syncs: bool) -> anyhow::Result<Process> {
         let (mut command, data) = (self.host.command(disk), self.directory.join("data"));
         if self.system == System::Annulus {
-            annulus(&mut command, self.arguments, &data, 1)?;
+            annulus(&mut command, self.arguments, self.arguments.keep.as_ref().unwrap_or(&data))?;
         } else {
             command.arg(&self.arguments.kvrocks).args(["--bind", "127.0.0.1", "--port", &PORT.to_string()]);
             command.args(["--workers", "8", "--rocksdb.write_options.sync", if syncs { "yes" } else { "no" }]);
@@ -144,15 +149,7 @@ impl Server<'_> {
 
     /// Waits for compactions to end, for two minutes at most.
     fn until_idle(&self) -> anyhow::Result<()> {
-        let pids = self.host.pids()?;
-        for _ in 0..60 {
-            let before = processor_time(&pids)?;
-            std::thread::sleep(Duration::from_secs(2));
-            if processor_time(&pids)?.saturating_sub(before) < Duration::from_millis(100) {
-                break;
-            }
-        }
-        Ok(())
+        until_idle(&self.host.pids()?, Duration::from_secs(120)).map(drop)
     }
 
     fn load(&self, load: Load) -> anyhow::Result<Outcome> {
@@ -168,33 +165,35 @@ impl Server<'_> {
         Ok(processor_time(&pids)?.saturating_sub(before).as_secs_f64() * 1e6 / requests.max(1) as f64)
     }
 
-    fn peak_memory_mib(&self) -> anyhow::Result<f64> {
-        let peaks: anyhow::Result<Vec<u64>> = self.host.pids()?.into_iter().map(peak_resident_bytes).collect();
-        Ok((peaks?.into_iter().max().unwrap_or(0) >> 20) as f64)
-    }
-
     fn median(&self, measure: impl Fn() -> anyhow::Result<f64>) -> anyhow::Result<f64> {
-        let mut figures = (0..self.arguments.rounds).map(|_| measure()).collect::<anyhow::Result<Vec<_>>>()?;
-        figures.sort_by(f64::total_cmp);
-        Ok(figures[figures.len() / 2])
+        Ok(median((0..self.arguments.rounds).map(|_| measure()).collect::<anyhow::Result<_>>()?))
     }
 }
 
 /// Three nodes that each have all keys grow to five, on network volumes, while clients read and write.
 fn scale(arguments: &Arguments) -> anyhow::Result<()> {
     let place = tempfile::tempdir().context("creating a directory for the data")?;
-    let (host, data) = (Host::new(place.path(), 5 * (arguments.memory_mib << 20))?, place.path().join("data"));
+    let host = Host::new(place.path(), 5 * (arguments.memory_mib << 20))?;
+    let data = arguments.keep.clone().unwrap_or_else(|| place.path().join("data"));
     let start = |disk| {
         let mut command = host.command(disk);
-        annulus(&mut command, arguments, &data, 3)?;
+        annulus(&mut command, arguments, &data)?;
         // Or the previous run would be taken for this one.
         let _ = std::fs::remove_file(data.join("status.json"));
         Ring::supervise(data.clone(), &command)
     };
+    let is_loaded = data.exists();
     let ring = start(Disk::Local)?;
-    clients::fill(&address(0), arguments.keys)?;
+    // Copying the keys takes less time than writing them three times.
+    if !is_loaded {
+        clients::fill(&address(0), arguments.keys)?;
+    }
+    if ring.status()?.nodes.len() != 3 {
+        ring.change((3, 3))?;
+    }
     ring.until_idle()?;
     drop(ring);
+    eprintln!("three nodes have all keys");
     let (ring, is_scaled) = (start(Disk::Network)?, AtomicBool::new(false));
     let addresses = [0, 1, 2].map(address);
     let warm_until = Instant::now() + Duration::from_secs_f64(arguments.seconds);
@@ -208,7 +207,8 @@ fn scale(arguments: &Arguments) -> anyhow::Result<()> {
     };
     let (change, (cached, (reads, writes))) =
         both(change, || both(|| load(CACHED), || both(|| random(false), || random(true))))?;
-    println!("3 → 5 nodes in {:.0} s, {} MB moved\n", change.seconds, change.moved / 1_000_000);
+    let (seconds, moved_mb, peak_mib) = (change.seconds, change.moved / 1_000_000, host.peak_memory_mib()?);
+    println!("3 → 5 nodes in {seconds:.0} s, {moved_mb} MB moved, peak resident memory {peak_mib} MiB\n");
     println!("| | a second | median, ms | 99th percentile, ms | failed clients |\n|---|---:|---:|---:|---:|");
     let outcomes = [("cached `GET`s", cached), ("random `GET`s", reads), ("random `SET`s", writes)];
     for (name, outcome) in &outcomes {
@@ -220,11 +220,10 @@ fn scale(arguments: &Arguments) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Adds a ring to a command, in which each node has all keys.
-fn annulus(command: &mut Command, arguments: &Arguments, data: &Path, nodes: usize) -> anyhow::Result<()> {
+/// Adds a ring to a command. A new ring has one node.
+fn annulus(command: &mut Command, arguments: &Arguments, data: &Path) -> anyhow::Result<()> {
     command.arg(format!("ANNULUS_MEMORY_BYTES={}", arguments.memory_mib << 20)).arg(node_program()?);
-    command.args(["dev", "--nodes", &nodes.to_string(), "--replication-factor", &nodes.to_string()]);
-    command.args(["--resp-port", &PORT.to_string(), "--dir"]).arg(data);
+    command.args(["dev", "--replication-factor", "1", "--resp-port", &PORT.to_string(), "--dir"]).arg(data);
     Ok(())
 }
 

@@ -16,6 +16,12 @@ pub struct Row {
     pub outcome: Outcome,
 }
 
+/// The median, or the higher of the two middle values. NaN if there are no values.
+pub fn median(mut values: Vec<f64>) -> f64 {
+    values.sort_by(f64::total_cmp);
+    values.get(values.len() / 2).copied().unwrap_or(f64::NAN)
+}
+
 /// Prints the load and the machine.
 ///
 /// # Errors
