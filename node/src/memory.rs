@@ -21,6 +21,8 @@ const CONNECTION_BYTES: u64 = 16 << 10;
 const PART_OF_MACHINE: u64 = 4;
 /// What is taken for the machine's memory where that cannot be read, in bytes.
 const MACHINE_BYTES_UNKNOWN: u64 = 4096 * MEBIBYTE;
+/// A node with less memory uses no transparent huge pages, in bytes.
+const HUGE_PAGES_MEMORY_BYTES_MIN: u64 = 2048 * MEBIBYTE;
 
 /// Parts of a node's memory, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,6 +75,19 @@ impl MemoryBudgets {
 #[must_use]
 pub fn available_bytes() -> u64 {
     available_below(Path::new("/"))
+}
+
+/// Turns transparent huge pages off for the process if it has little memory.
+///
+/// The allocator gives each thread pages of its own for each size of allocation, and most stay nearly empty. Huge pages make all of that
+/// resident: 40 to 100 MiB with the threads that read the disk, which a small node needs for the page cache.
+pub fn limit_huge_pages(memory_bytes: u64) {
+    if memory_bytes < HUGE_PAGES_MEMORY_BYTES_MIN {
+        #[cfg(target_os = "linux")]
+        if let Err(error) = nix::sys::prctl::set_thp_disable(true) {
+            tracing::debug!(%error, "cannot turn off transparent huge pages");
+        }
+    }
 }
 
 fn available_below(root: &Path) -> u64 {

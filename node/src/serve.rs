@@ -1,7 +1,7 @@
 //! `annulus-node serve`: from flags to a running node.
 
 use annulus_node::config::{ClientTls, CrossSlotTransactions, Limits, RedisSettings};
-use annulus_node::memory::{MemoryBudgets, available_bytes};
+use annulus_node::memory::{MemoryBudgets, available_bytes, limit_huge_pages};
 use annulus_node::net::{self, Incoming};
 use annulus_node::node::{self, Identity, Listeners, Resources};
 use annulus_node::standby;
@@ -127,6 +127,7 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
     stop_on_signals(&shutdown, stop_delay, arguments.end_with_stdin)?;
     let memory_bytes = arguments.memory_bytes.unwrap_or_else(available_bytes);
     let memory = MemoryBudgets::of(memory_bytes);
+    limit_huge_pages(memory_bytes);
     tracing::info!(mebibytes = memory_bytes >> 20, "memory to divide");
     let limits = limits(&arguments, &memory);
     warn_of_retired_flags(&arguments);

@@ -79,6 +79,8 @@ async fn a_node_fits_into_its_memory() -> anyhow::Result<()> {
     for pid in &nodes.pids {
         let highest = memory_of(*pid, "VmHWM:")?;
         println!("{} MiB at most", highest / MEBIBYTE);
+        let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
+        ensure!(!status.contains("THP_enabled:\t1"), "a small node uses transparent huge pages");
         ensure!(highest < SMALL_BYTES - OF_KERNEL_BYTES, "{} MiB", highest / MEBIBYTE);
     }
     Ok(())
