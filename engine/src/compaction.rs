@@ -5,7 +5,7 @@
 use crate::reclaim::Reclaim;
 use crate::room::{KEPT_FREE_BYTES, free_bytes};
 use crate::store::Store;
-use crate::tree::Tree;
+use crate::tree::{Shape, Tree};
 use fjall::AbstractTree;
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -17,8 +17,6 @@ use std::time::{Duration, Instant};
 pub(super) const THREADS: usize = 2;
 /// Free space beyond its own need that a compaction requires while another one is running.
 const CONCURRENT_MARGIN_BYTES: u64 = 128 << 20;
-/// A tree with this many runs in level 0 takes precedence over a full compaction.
-const LEVEL_0_RUNS_PRESSING: usize = 12;
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// How often, and at which interval, a full compaction checks that older snapshots have closed before it is postponed.
 const SNAPSHOT_CHECKS: u32 = 10;
@@ -39,8 +37,8 @@ pub(super) struct Compactions {
 struct State {
     /// The running compactions, by tree.
     claims: HashMap<u64, Claim>,
-    /// The version of each tree at which leveled compaction last ran.
-    examined: HashMap<u64, u64>,
+    /// The version of each tree at which leveled compaction last ran, and its threshold for level 0.
+    examined: HashMap<u64, (u64, u8)>,
     proposed: Option<Reclaim>,
     is_reclaiming: bool,
     /// No full compaction starts before the first of these times, and only an urgent one before the second.
@@ -58,7 +56,7 @@ struct Claim {
 }
 
 enum Job<'a> {
-    Leveled(&'a Tree),
+    Leveled(&'a Tree, Shape),
     Full(&'a Tree),
 }
 
@@ -97,10 +95,10 @@ impl Compactions {
                 thread::park_timeout(delay.unwrap_or(IDLE_INTERVAL));
                 continue;
             };
-            let (Job::Leveled(tree) | Job::Full(tree)) = job;
+            let (Job::Leveled(tree, _) | Job::Full(tree)) = job;
             let version = tree.version();
             match job {
-                Job::Leveled(_) => tree.compact_levels(store.watermark())?,
+                Job::Leveled(_, shape) => tree.compact_levels(shape, store.watermark())?,
                 Job::Full(_) => self.reclaim(store, tree)?,
             }
             self.state.lock().claims.remove(&tree.id());
@@ -120,28 +118,29 @@ impl Compactions {
         let can_start = |tree: &Tree, bytes: u64| {
             !state.claims.contains_key(&tree.id()) && claimed_bytes + bytes <= available_bytes
         };
+        let basis = |tree: &Tree| (tree.version(), tree.shape(available_bytes).level_0_tables);
         let leveled = store
             .managed_trees()
-            .filter(|tree| state.examined.get(&tree.id()) != Some(&tree.version()))
+            .filter(|tree| state.examined.get(&tree.id()) != Some(&basis(tree)))
             .map(|tree| {
                 (tree, tree.leveled_compaction_bytes() + KEPT_FREE_BYTES, tree.keyspace.tree.l0_run_count())
             })
             .filter(|(tree, bytes, _)| can_start(tree, *bytes))
-            .max_by_key(|(_, _, runs)| *runs);
+            .max_by_key(|(tree, _, runs)| (tree.is_behind(), *runs));
         let full = state.proposed.filter(|_| state.reclaim_delay() == Some(Duration::ZERO)).and_then(|reclaim| {
             let tree = store.managed_trees().find(|tree| tree.id() == reclaim.id)?;
             can_start(tree, reclaim.needed_bytes).then_some((tree, reclaim.needed_bytes))
         });
-        let is_pressing = leveled.is_some_and(|(_, _, runs)| runs >= LEVEL_0_RUNS_PRESSING);
+        let is_pressing = leveled.is_some_and(|(tree, _, _)| tree.is_behind());
         if let Some((tree, bytes)) = full.filter(|_| !is_pressing) {
             (state.proposed, state.is_reclaiming) = (None, true);
             state.claim(tree, bytes);
             return Ok(Some(Job::Full(tree)));
         }
         Ok(leveled.map(|(tree, bytes, _)| {
-            state.examined.insert(tree.id(), tree.version());
+            state.examined.insert(tree.id(), basis(tree));
             state.claim(tree, bytes);
-            Job::Leveled(tree)
+            Job::Leveled(tree, tree.shape(available_bytes))
         }))
     }
 

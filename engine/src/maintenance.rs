@@ -22,8 +22,6 @@ const JOURNAL_AGE_MAX: Duration = Duration::from_secs(30);
 const JOURNAL_AGE_MAX_WHEN_SHORT: Duration = Duration::from_secs(2);
 /// Sealed journals may take one part in this many of what the tables take.
 const JOURNALS_DIVISOR: u64 = 12;
-/// While a tree has this many runs in level 0, journals are evicted only if the disk is full: each eviction adds a run to every tree.
-const LEVEL_0_RUNS_BEHIND: usize = 12;
 /// Space beyond the need of compactions at which a read-only store asks to be reopened.
 const REOPEN_BYTES: u64 = 64 << 20;
 
@@ -140,8 +138,8 @@ impl Maintenance {
         // Under heavy load no journal stays the oldest for long, so their size must also trigger an eviction.
         let is_far_over = sealed_bytes > bytes_max + inspection::SEALED_JOURNAL_BYTES_MIN;
         let trees: Vec<&Tree> = self.store.managed_trees().collect();
-        let is_behind = writable_bytes > 0
-            && trees.iter().any(|tree| tree.keyspace.tree.l0_run_count() >= LEVEL_0_RUNS_BEHIND);
+        // Each eviction adds a run to every tree.
+        let is_behind = writable_bytes > 0 && trees.iter().any(|tree| tree.is_behind());
         if !(is_old || is_far_over) || is_behind || !trees.iter().all(|tree| accepts_flush(tree)) {
             return Ok(false);
         }

@@ -15,7 +15,7 @@ const URGENT_DIVISOR: u64 = 128;
 /// Less garbage is never worth a compaction.
 const GARBAGE_BYTES_MIN: u64 = 256 << 10;
 /// A tree gets no leveled compaction during a full one. Its level 0 can absorb about this many bytes meanwhile, and then all commits wait.
-const ABSORBED_BYTES_MAX: f64 = 256e6;
+const ABSORBED_BYTES_MAX: f64 = 200e6;
 /// The assumed speed of a compaction.
 const COMPACTION_BYTES_PER_SECOND: f64 = 100e6;
 
@@ -134,7 +134,7 @@ mod tests {
     #[test]
     fn a_large_tree_under_heavy_writes_is_compacted_only_when_the_disk_is_full() {
         let written = |write_bytes_per_second| [Candidate { write_bytes_per_second, ..tree(1, 100_000, 50_000) }];
-        assert_eq!(chosen(&written(400e3), 100_000, 100_000), Some((1, false)));
+        assert_eq!(chosen(&written(300e3), 100_000, 100_000), Some((1, false)));
         assert_eq!(chosen(&written(5e6), 100_000, 100_000), None);
         assert_eq!(chosen(&written(5e6), 100_000, 0), Some((1, true)));
     }

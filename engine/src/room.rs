@@ -17,7 +17,7 @@ use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 /// Space that a compaction leaves for flushes, journals and small records.
 pub(super) const KEPT_FREE_BYTES: u64 = 16 << 20;
@@ -29,6 +29,8 @@ const MERGED_TABLES_MAX: u64 = 12;
 const CHECK_INTERVAL_BYTES: usize = 1 << 20;
 /// How long a compaction may delay closing the store. One that finds only deleted entries never calls the guard, and runs to its end.
 const CLOSING_TIMEOUT: Duration = Duration::from_secs(2);
+/// The output of a smaller compaction is not synced ahead.
+const SYNC_AHEAD_BYTES_MIN: usize = 4 << 20;
 const SPARE_BYTES: i64 = 2 << 20;
 
 /// Space requirements of a store that is not open yet.
@@ -112,16 +114,18 @@ pub(super) fn keep_spare_room(directory: &Path, enough: bool) {
 }
 
 /// A compaction filter that keeps every entry. It aborts the compaction before the disk is full, and when the store is closed.
-#[derive(Clone)]
 pub(super) struct CompactionGuard {
     directory: PathBuf,
     lifecycle: Arc<Lifecycle>,
-    unchecked_bytes: usize,
+    began: SystemTime,
+    processed_bytes: usize,
+    checked_bytes: usize,
 }
 
 impl CompactionGuard {
     pub(super) fn new(directory: &Path, lifecycle: Arc<Lifecycle>) -> Self {
-        Self { directory: directory.to_owned(), lifecycle, unchecked_bytes: 0 }
+        let began = SystemTime::now();
+        Self { directory: directory.to_owned(), lifecycle, began, processed_bytes: 0, checked_bytes: 0 }
     }
 
     fn check(&self) -> io::Result<()> {
@@ -143,18 +147,34 @@ impl Factory for CompactionGuard {
     }
 
     fn make_filter(&self, _: &Context) -> Box<dyn CompactionFilter> {
-        Box::new(self.clone())
+        Box::new(Self::new(&self.directory, self.lifecycle.clone()))
     }
 }
 
 impl CompactionFilter for CompactionGuard {
     fn filter_item(&mut self, item: ItemAccessor<'_>, _: &Context) -> CompactionFilterResult {
-        self.unchecked_bytes += item.key().len() + item.value()?.len();
-        if self.unchecked_bytes >= CHECK_INTERVAL_BYTES {
-            self.unchecked_bytes = 0;
+        self.processed_bytes += item.key().len() + item.value()?.len();
+        if self.processed_bytes - self.checked_bytes >= CHECK_INTERVAL_BYTES {
+            self.checked_bytes = self.processed_bytes;
             self.check()?;
         }
         Ok(Verdict::Keep)
+    }
+
+    /// fjall syncs the last table of a compaction while it holds the lock that all reads and commits of the tree need. This runs just
+    /// before, and leaves it little to sync. fjall does not say which tree is compacted, and reports any error by its own sync.
+    fn finish(self: Box<Self>) {
+        if self.processed_bytes < SYNC_AHEAD_BYTES_MIN {
+            return;
+        }
+        let entries = |folder: PathBuf| fs::read_dir(folder).into_iter().flatten().flatten();
+        let tables =
+            entries(self.directory.join("keyspaces")).flat_map(|tree| entries(tree.path().join("tables")));
+        for table in tables {
+            if table.metadata().and_then(|metadata| metadata.modified()).is_ok_and(|time| time >= self.began) {
+                let _ = fs::File::open(table.path()).and_then(|file| file.sync_data());
+            }
+        }
     }
 }
 

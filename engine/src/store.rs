@@ -21,7 +21,7 @@ const WAIT_ABOVE_BUFFERS: u64 = 5;
 /// Commits also wait while one memtable exceeds this size, so that the largest batch keeps it below the size at which fjall flushes.
 const WAIT_ABOVE_BYTES: u64 = 46 << 20;
 /// A tree with this many runs in level 0 is not flushed. At 30, fjall would block a commit that holds the writer lock.
-const LEVEL_0_RUNS_MAX: usize = 24;
+const LEVEL_0_RUNS_MAX: usize = 27;
 const MEMORY_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// How long background work waits for the writer lock. It is retried later.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(2);

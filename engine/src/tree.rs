@@ -1,10 +1,10 @@
 //! One LSM tree of a store: how it is created, compacted and measured.
 
 use crate::engine::{Live, Space};
-use crate::layout::foreign_key;
+use crate::layout::{SHARDS, foreign_key};
 use crate::room::leveled_bytes;
 use fjall::compaction::Leveled;
-use fjall::config::CompressionPolicy;
+use fjall::config::{CompressionPolicy, PartitioningPolicy};
 use fjall::{
     AbstractTree, CompressionType, Database, Keyspace, KeyspaceCreateOptions, LsmError, OwnedWriteBatch, SeqNo,
 };
@@ -21,8 +21,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 const TABLE_BYTES: (u64, u64) = (16 << 20, 64 << 20);
 /// Tables grow, within their bounds, so that a tree has no more than this many.
 const TABLES_MAX: u64 = 1000;
-/// Tables in level 0 of a shard that trigger a compaction. Shards flush small memtables, so they collect more than fjall's four.
-const SHARD_LEVEL_0_TABLES: u8 = 8;
+/// Tables in level 0 of a shard that trigger a compaction: when disk space is short, and otherwise. Each such compaction rewrites the next
+/// level, so larger ones write less in total.
+const SHARD_LEVEL_0_TABLES: (u8, u8) = (8, 16);
+/// Runs in level 0 at which the compaction of a tree is behind: for a shard, and for any other tree.
+const LEVEL_0_RUNS_BEHIND: (usize, usize) = (20, 12);
 /// Memtable size at which fjall flushes a keyspace by itself. In stores of the first two releases, it is 16 MiB for all but the data.
 const FJALL_MEMTABLE_BYTES: u64 = 64 << 20;
 /// Memtable sizes at which the store flushes, before fjall does: for the single tree of data, a shard, and any other tree.
@@ -57,6 +60,22 @@ pub(super) struct Tree {
     uncompressed_bytes: Mutex<HashMap<u64, u64>>,
 }
 
+/// The parameters of a shard's leveled compaction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Shape {
+    pub(super) level_0_tables: u8,
+    table_bytes: u64,
+}
+
+impl Shape {
+    /// Level 0 is large while the disk has room for that in every shard.
+    fn new(shard_bytes: u64, available_bytes: u64) -> Self {
+        let (table_bytes, (few, many)) = (table_bytes(shard_bytes), SHARD_LEVEL_0_TABLES);
+        let has_room = available_bytes / SHARDS as u64 >= u64::from(many) * table_bytes;
+        Self { level_0_tables: if has_room { many } else { few }, table_bytes }
+    }
+}
+
 impl Tree {
     /// Opens or creates the tree of a keyspace.
     pub(super) fn of_space(database: &Database, space: Space) -> Result<Self, fjall::Error> {
@@ -80,6 +99,9 @@ impl Tree {
                 .max_memtable_size(u64::MAX)
                 // In all levels, so that no compaction of a shard writes more than it reads.
                 .data_block_compression_policy(CompressionPolicy::all(CompressionType::Lz4))
+                // Below level 0, where they are not pinned. Otherwise a miss of the block cache loads a table's whole index or filter.
+                .index_block_partitioning_policy(PartitioningPolicy::new([false, true]))
+                .filter_block_partitioning_policy(PartitioningPolicy::new([false, true]))
         };
         Ok(Self::new(database.keyspace(&shard_name(shard), options)?, Some(shard), FLUSH_BYTES_SHARD))
     }
@@ -135,15 +157,24 @@ impl Tree {
         }
     }
 
-    /// Runs the next leveled compaction, if one is due.
-    pub(super) fn compact_levels(&self, watermark: SeqNo) -> Result<(), LsmError> {
+    /// Whether flushes have outrun compaction.
+    pub(super) fn is_behind(&self) -> bool {
+        let runs = if self.is_shard() { LEVEL_0_RUNS_BEHIND.0 } else { LEVEL_0_RUNS_BEHIND.1 };
+        self.keyspace.tree.l0_run_count() >= runs
+    }
+
+    /// How a shard is compacted, given the free space of the disk.
+    pub(super) fn shape(&self, available_bytes: u64) -> Shape {
+        Shape::new(self.keyspace.disk_space(), available_bytes)
+    }
+
+    /// Runs the next leveled compaction, if one is due. Only a shard takes the shape.
+    pub(super) fn compact_levels(&self, shape: Shape, watermark: SeqNo) -> Result<(), LsmError> {
         if !self.is_shard() {
             return self.keyspace.tree.compact(self.keyspace.config.compaction_strategy.clone(), watermark);
         }
-        let strategy = Leveled::default()
-            .with_l0_threshold(SHARD_LEVEL_0_TABLES)
-            .with_table_target_size(table_bytes(self.keyspace.disk_space()));
-        self.keyspace.tree.compact(Arc::new(strategy), watermark)
+        let strategy = Leveled::default().with_l0_threshold(shape.level_0_tables);
+        self.keyspace.tree.compact(Arc::new(strategy.with_table_target_size(shape.table_bytes)), watermark)
     }
 
     /// Rewrites all tables into the last level, without deletions and replaced values.
@@ -227,3 +258,6 @@ fn uncompressed_bytes(table: &Table) -> Option<u64> {
     let entry = DataBlock::new(block).point_read(b"user_data_size", SeqNo::MAX)?;
     Some(u64::from_le_bytes(*entry.value.first_chunk()?))
 }
+
+#[cfg(test)]
+mod tests;
