@@ -42,7 +42,7 @@ pub fn run(first: u64, seeds: Option<u64>, seconds: Option<u64>, jobs: usize) ->
         totals.seeds,
         totals.seeds as f64 / took.max(0.01),
         totals.sum("simulated_ms") as f64 / 1000.0,
-        ["operations", "acknowledged", "reads", "written", "epochs", "faults", "events"]
+        ["operations", "acknowledged", "reads", "transactions", "written", "epochs", "faults", "events"]
             .map(|name| format!("{} {name}", totals.sum(name)))
             .join(", ")
     );

@@ -6,6 +6,7 @@
 
 pub mod alone;
 pub mod answered;
+pub mod atomic;
 pub mod changes;
 pub mod check;
 pub mod client;

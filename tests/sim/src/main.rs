@@ -114,13 +114,14 @@ fn one(seed: u64, story: Option<Story>, talk: bool) -> anyhow::Result<()> {
 fn print(seed: u64, outcome: &Outcome) {
     let faults: u32 = outcome.faults.values().sum();
     println!(
-        "seed={seed} trace={:016x} events={} simulated_ms={} operations={} acknowledged={} reads={} written={} epochs={} faults={faults} findings={}",
+        "seed={seed} trace={:016x} events={} simulated_ms={} operations={} acknowledged={} reads={} transactions={} written={} epochs={} faults={faults} findings={}",
         outcome.trace,
         outcome.events,
         outcome.simulated.as_millis(),
         outcome.operations,
         outcome.acknowledged,
         outcome.reads,
+        outcome.transactions,
         outcome.written,
         outcome.epochs,
         outcome.findings.len(),

@@ -35,6 +35,20 @@ pub enum Reply {
     Bulk(Option<Bytes>),
     /// Several values.
     Array(Vec<Bytes>),
+    /// Several replies that are not all values.
+    Mixed(Vec<Reply>),
+}
+
+impl Reply {
+    /// The elements of an array. Other replies have none.
+    #[must_use]
+    pub fn into_elements(self) -> Vec<Self> {
+        match self {
+            Self::Array(values) => values.into_iter().map(|value| Self::Bulk(Some(value))).collect(),
+            Self::Mixed(replies) => replies,
+            _ => Vec::new(),
+        }
+    }
 }
 
 impl Connections {
@@ -50,6 +64,11 @@ impl Connections {
 
     /// Sends a command to a node, and returns its reply; `None`: there was none.
     pub async fn call(&mut self, slot: usize, arguments: &[&[u8]]) -> Option<Reply> {
+        self.pipeline(slot, &[arguments.to_vec()]).await?.pop()
+    }
+
+    /// Sends commands to a node at once, and returns their replies; `None`: not all have come.
+    pub async fn pipeline(&mut self, slot: usize, commands: &[Vec<impl AsRef<[u8]>>]) -> Option<Vec<Reply>> {
         let timeout = self.timeout;
         let work = async {
             let mut connection = match self.open.remove(&slot) {
@@ -59,47 +78,51 @@ impl Connections {
                     Connection { io, read: BytesMut::new() }
                 }
             };
-            let reply = connection.call(arguments).await.ok()?;
+            connection.send(commands).await.ok()?;
+            let replies = connection.replies(commands.len()).await.ok()?;
             self.open.insert(slot, connection);
-            Some(reply)
+            Some(replies)
         };
         tokio::time::timeout(timeout, work).await.ok().flatten()
+    }
+
+    /// Closes the connection to a node.
+    pub fn close(&mut self, slot: usize) {
+        self.open.remove(&slot);
     }
 }
 
 impl Connection {
-    async fn call(&mut self, arguments: &[&[u8]]) -> io::Result<Reply> {
-        let mut request = format!("*{}\r\n", arguments.len()).into_bytes();
-        for argument in arguments {
-            request.extend_from_slice(format!("${}\r\n", argument.len()).as_bytes());
-            request.extend_from_slice(argument);
-            request.extend_from_slice(b"\r\n");
-        }
-        self.io.write_all(&request).await?;
-        self.io.flush().await?;
-        match self.reply().await? {
-            Begun::Whole(reply) => Ok(reply),
-            Begun::Array(length) => {
-                let mut values = Vec::new();
-                for _ in 0..length {
-                    match self.reply().await? {
-                        Begun::Whole(Reply::Bulk(Some(value))) => values.push(value),
-                        _ => return Err(strange()),
-                    }
-                }
-                Ok(Reply::Array(values))
+    async fn send(&mut self, commands: &[Vec<impl AsRef<[u8]>>]) -> io::Result<()> {
+        let mut request = Vec::new();
+        for command in commands {
+            request.extend_from_slice(format!("*{}\r\n", command.len()).as_bytes());
+            for argument in command.iter().map(AsRef::as_ref) {
+                request.extend_from_slice(format!("${}\r\n", argument.len()).as_bytes());
+                request.extend_from_slice(argument);
+                request.extend_from_slice(b"\r\n");
             }
         }
+        self.io.write_all(&request).await?;
+        self.io.flush().await
     }
 
-    async fn reply(&mut self) -> io::Result<Begun> {
+    async fn replies(&mut self, count: usize) -> io::Result<Vec<Reply>> {
+        let mut replies = Vec::new();
+        for _ in 0..count {
+            replies.push(self.reply().await?);
+        }
+        Ok(replies)
+    }
+
+    async fn reply(&mut self) -> io::Result<Reply> {
         let line = self.line().await?;
         let (kind, rest) = line.split_at_checked(1).ok_or_else(strange)?;
-        Ok(Begun::Whole(match kind {
+        Ok(match kind {
             "+" | ":" => Reply::Line(rest.to_owned()),
             "-" => Reply::Error(rest.to_owned()),
             "_" => Reply::Bulk(None),
-            "$" if rest == "-1" => Reply::Bulk(None),
+            "$" | "*" if rest == "-1" => Reply::Bulk(None),
             "$" => {
                 let length: usize = rest.parse().map_err(|_| strange())?;
                 while self.read.len() < length + 2 {
@@ -109,9 +132,16 @@ impl Connection {
                 self.read.advance(2);
                 Reply::Bulk(Some(value))
             }
-            "*" => return Ok(Begun::Array(rest.parse().map_err(|_| strange())?)),
+            "*" => {
+                let replies = Box::pin(self.replies(rest.parse().map_err(|_| strange())?)).await?;
+                let values = replies.iter().map(|reply| match reply {
+                    Reply::Bulk(value) => value.clone(),
+                    _ => None,
+                });
+                values.collect::<Option<_>>().map_or(Reply::Mixed(replies), Reply::Array)
+            }
             _ => return Err(strange()),
-        }))
+        })
     }
 
     async fn line(&mut self) -> io::Result<String> {
@@ -131,12 +161,6 @@ impl Connection {
         }
         Ok(())
     }
-}
-
-/// A reply, or how many make one up.
-enum Begun {
-    Whole(Reply),
-    Array(usize),
 }
 
 fn strange() -> io::Error {

@@ -1,6 +1,7 @@
 //! What the parts of a run share: disks, the history, the operator's document, findings.
 
 use crate::answered;
+use crate::atomic::Transaction;
 use crate::changes::{Change as Changed, Held};
 use crate::disk::{Disk, Habits};
 use crate::history::{Op, OpId};
@@ -116,6 +117,8 @@ pub struct Shared {
     pub answered: Mutex<answered::History>,
     /// What their keys hold in the end.
     pub held: Mutex<BTreeMap<Bytes, Held>>,
+    /// Transactions over several hash slots.
+    pub transactions: Mutex<Vec<Transaction>>,
     /// All events.
     pub oracle: Arc<Mutex<Oracle>>,
     /// What the operator has heard to be copied: by which incarnation, which partition, since which epoch.
@@ -169,6 +172,7 @@ impl Shared {
             changes: Mutex::default(),
             answered: Mutex::default(),
             held: Mutex::default(),
+            transactions: Mutex::default(),
             oracle: Arc::default(),
             copied: Mutex::default(),
             struck: Mutex::default(),

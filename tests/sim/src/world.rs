@@ -2,6 +2,7 @@
 
 use crate::alone;
 use crate::answered;
+use crate::atomic;
 use crate::changes;
 use crate::check;
 use crate::client::Client;
@@ -35,6 +36,8 @@ const REPAIR_TIME: Duration = Duration::from_secs(3);
 const CHANGING_CLIENTS: u64 = 3;
 /// Clients that look at what became of answered writes, in runs that have them.
 const CLIENTS_LOOKING_BACK: u64 = 6;
+/// Clients that execute transactions over several hash slots, at the newest data level.
+const ATOMIC_CLIENTS: u64 = 3;
 /// Number of the client that reads and writes after the faults.
 const CHECKING_CLIENT: u64 = 200;
 
@@ -55,6 +58,8 @@ pub struct Outcome {
     pub acknowledged: usize,
     /// Reads answered.
     pub reads: usize,
+    /// Transactions over several hash slots that were acknowledged.
+    pub transactions: usize,
     /// Write events that reached a disk.
     pub written: usize,
     /// Epochs published.
@@ -118,6 +123,10 @@ async fn chaos(shared: &Arc<Shared>) -> anyhow::Result<()> {
         let looking_back = (1..=CLIENTS_LOOKING_BACK).map(|number| answered::Client::new(shared, number).work());
         clients.extend(looking_back.map(tokio::task::spawn_local));
     }
+    if shared.scenario.level.is_none() {
+        let atomic = (1..=ATOMIC_CLIENTS).map(|number| atomic::Client::new(shared, number).work());
+        clients.extend(atomic.map(tokio::task::spawn_local));
+    }
     let until = trace::now() + shared.scenario.chaos;
     while trace::now() < until {
         tokio::time::sleep(DURABILITY_PAUSE).await;
@@ -139,6 +148,7 @@ async fn check_everything(shared: &Arc<Shared>) {
     read_everything(shared).await;
     changes::read_everything(shared).await;
     answered::read_everything(shared).await;
+    atomic::finish(shared).await;
     tokio::time::sleep(REPAIR_TIME).await;
     check::at_the_end(shared);
     if shared.scenario.seed.is_multiple_of(4) && shared.scenario.story.is_none() {
@@ -220,6 +230,7 @@ fn outcome(shared: &Shared, simulated: Duration, faults: BTreeMap<Fault, u32>) -
         operations: history.len(),
         acknowledged: history.iter().filter(|op| op.acknowledged()).count(),
         reads: history.iter().filter(|op| read(&op.outcome)).count(),
+        transactions: atomic::committed(shared),
         written: shared.oracle.lock().len(),
         epochs: shared.epoch(),
         simulated,

@@ -70,7 +70,7 @@ impl Told {
             Some(Reply::Error(error)) if NOTHING_WRITTEN.iter().any(|known| error.starts_with(known)) => {
                 Self::NotDone
             }
-            None | Some(Reply::Error(_) | Reply::Array(_)) => Self::Unsure,
+            None | Some(Reply::Error(_) | Reply::Array(_) | Reply::Mixed(_)) => Self::Unsure,
             Some(Reply::Bulk(None)) => Self::Done(Bytes::from_static(b"nil")),
             Some(Reply::Line(line)) if line == "OK" => Self::Done(Bytes::from_static(b"1")),
             Some(Reply::Line(line)) => Self::Done(line.into()),
