@@ -82,6 +82,17 @@ var examples = []struct{ name, want, history string }{
 	{"unknown MSET wrote one key", string(tornMGET), "1-2 MSET 5 ?; 3-4 MGET nil,5"},
 	{"racing MSETs leave different values", violation, "1-4 MSET 5 OK; 2-3 MSET 6 OK; 5-6 MGET 5,6"},
 	{"torn MGET has a stale half", violation, "1-2 MSET 5 OK; 3-4 MSET 6 OK; 5-8 MSET 7 OK; 6-7 MGET 7,5"},
+
+	{"appends to two lists", legal, "1-4 APPEND exec/RPUSH:0:5/RPUSH:1:5 2/2; 2-3 APPEND exec/RPUSH:1:6/RPUSH:0:6 1/1; 5-6 READ exec/LRANGE:0:/LRANGE:1: 6,5/6,5"},
+	{"unknown transaction happens late", legal, "1-2 APPEND exec/RPUSH:0:5/RPUSH:1:5 ?; 3-4 READ exec/LRANGE:0: nil; 5-6 READ exec/LRANGE:1: 5"},
+	{"lists in different orders", violation, "1-4 APPEND exec/RPUSH:0:5/RPUSH:1:5 1/2; 2-3 APPEND exec/RPUSH:1:6/RPUSH:0:6 1/2"},
+	{"write skew", violation, "1-4 APPEND watch/RPUSH:0:5/LRANGE:1: 1/nil; 2-3 APPEND watch/RPUSH:1:6/LRANGE:0: 1/nil"},
+	{"unknown transaction is partial", violation, "1-2 APPEND exec/RPUSH:0:5/RPUSH:1:5 ?; 3-4 READ exec/LRANGE:0:/LRANGE:1: 5/nil"},
+	{"aborted transaction takes effect", violation, "1-2 APPEND watch/RPUSH:0:5/RPUSH:1:5 !; 3-4 READ exec/LRANGE:0: 5"},
+	{"transfers", legal, "1-2 TRANSFER exec/INCRBY:0:-5/INCRBY:1:5 -5/5; 3-4 TRANSFER exec/INCRBY:1:-7/INCRBY:2:7 ?; 5-6 AUDIT exec/GET:1:/GET:2:/GET:3: -2/7/nil"},
+	{"audit sees half a transfer", violation, "1-4 TRANSFER exec/INCRBY:0:-5/INCRBY:1:5 -5/5; 2-3 AUDIT exec/GET:0:/GET:1: -5/nil"},
+	{"stale audit", violation, "1-2 TRANSFER exec/INCRBY:0:-5/INCRBY:1:5 -5/5; 3-4 AUDIT exec/GET:0:/GET:1: nil/nil"},
+	{"missing reply", violation, "1-2 AUDIT exec/GET:0:/GET:1: nil"},
 }
 
 func describe(v verdict) string {
@@ -165,7 +176,7 @@ func TestErrorsHaveTheDocumentedOutcomes(t *testing.T) {
 	}{
 		{set, "CLUSTERDOWN x", unknown}, {del, "CLUSTERDOWN x", unknown}, {incr, "CLUSTERDOWN x", refused},
 		{unlock, "UNCERTAIN x", unknown}, {set, "OVERLOADED x", refused}, {mset, "OVERLOADED x", unknown},
-		{rpush, "TRYAGAIN x", refused}, {incr, "IOERR x", unknown},
+		{rpush, "TRYAGAIN x", refused}, {incr, "IOERR x", unknown}, {transfer, "CLUSTERDOWN x", unknown},
 	} {
 		if got, err := outcomeOf(c.command, c.message); got != c.want || err != nil {
 			t.Errorf("%s, %s: got %d, %v", c.command, c.message, got, err)

@@ -67,13 +67,15 @@ func (c *client) close() {
 // execute sends op on the open connection and fills in its result. The error is a reply that the documentation does not allow.
 func (c *client) execute(key string, op operation, now func() time.Duration) (operation, error) {
 	op.node, op.call = c.node, now()
-	reply, err := c.redis.Do(context.Background(), request(key, op)...).Result()
+	reply, err := c.send(context.Background(), key, op)
 	op.ret = now()
 	var serverError redis.Error
 	switch {
 	case err == nil, errors.Is(err, redis.Nil):
 		op.reply = text(op.command, reply)
 		return op, nil
+	case errors.Is(err, redis.TxFailedErr), errors.Is(err, errNotSent):
+		op.outcome, op.reply, err = refused, err.Error(), nil
 	case errors.As(err, &serverError):
 		op.reply = err.Error()
 		op.outcome, err = outcomeOf(op.command, op.reply)
@@ -87,9 +89,17 @@ func (c *client) execute(key string, op operation, now func() time.Duration) (op
 	return op, err
 }
 
+func (c *client) send(ctx context.Context, key string, op operation) (any, error) {
+	if op.command.isTransaction() {
+		replies, err := c.transact(ctx, key, op.argument)
+		return transactionText(replies), err
+	}
+	return c.redis.Do(ctx, request(key, op)...).Result()
+}
+
 func request(key string, op operation) []any {
 	switch op.command {
-	case set, rpush:
+	case set, rpush, incrBy:
 		return []any{op.command.String(), key, op.argument}
 	case setNX:
 		return []any{"SET", key, op.argument, "NX"}
@@ -135,7 +145,7 @@ func outcomeOf(c command, message string) (outcome, error) {
 	case "UNCERTAIN", "IOERR":
 		return unknown, nil
 	case "CLUSTERDOWN":
-		if c.isPlainWrite() {
+		if c.isPlainWrite() || c.isTransaction() {
 			return unknown, nil
 		}
 		return refused, nil

@@ -22,15 +22,28 @@ const (
 	lrange
 	mset
 	mget
+	incrBy // only as a step of a transaction
+	// The transactions over several slots: see transaction.go.
+	readLists
+	appendLists
+	audit
+	transfer
 	// forget starts an excerpt: the key may have any value after it. No client sends it.
 	forget
 )
 
-var commandNames = [...]string{"GET", "SET", "DEL", "INCR", "SETNX", "UNLOCK", "RPUSH", "LRANGE", "MSET", "MGET", "(any value)"}
+var commandNames = [...]string{
+	"GET", "SET", "DEL", "INCR", "SETNX", "UNLOCK", "RPUSH", "LRANGE", "MSET", "MGET", "INCRBY",
+	"READ", "APPEND", "AUDIT", "TRANSFER", "(any value)",
+}
 
 func (c command) String() string { return commandNames[c] }
 
-func (c command) isRead() bool { return c == get || c == lrange || c == mget }
+func (c command) isRead() bool {
+	return slices.Contains([]command{get, lrange, mget, readLists, audit}, c)
+}
+
+func (c command) isTransaction() bool { return readLists <= c && c <= transfer }
 
 // isPlainWrite reports whether Annulus orders the command by timestamp rather than by consensus.
 func (c command) isPlainWrite() bool { return c == set || c == del || c == mset }
@@ -100,7 +113,7 @@ func (op operation) String() string {
 	return request + " -> " + strings.Join(values, separator)
 }
 
-// history is the operations on one key, or on the two keys of an MSET.
+// history is the operations on one key, on the two keys of an MSET, or on the group of keys of transactions.
 type history []operation
 
 func (h history) without(isDropped func(operation) bool) history {

@@ -85,7 +85,7 @@ func (l *load) readAll(ctx context.Context, c *client, s *series, keys []*key) e
 		err := await(ctx, fmt.Sprintf("a final read of %s at node-%d", key.name, c.node), func() bool {
 			if c.connect() == nil {
 				var err error
-				op, err = c.execute(key.name, operation{command: s.workload.commands[0]}, l.now)
+				op, err = c.execute(key.name, newOperation(s.workload.commands[0], 0), l.now)
 				l.report.fail(err)
 			}
 			return op.outcome == acknowledged

@@ -50,7 +50,7 @@ func parseFlags(arguments []string) (options, error) {
 	rate := flags.Float64("rate", 200, "operations per second of all clients together")
 	consistency := flags.String("consistency", "", "arguments of ANNULUS CONSISTENCY for the scenario annulus, such as \"2 2 STRICT\"")
 	names := flags.String("scenarios", "redis,weak,annulus", "scenarios to run")
-	workloadNames := flags.String("workloads", "register,mixed,list,lock,pair", "workloads of the scenario annulus")
+	workloadNames := flags.String("workloads", "register,mixed,list,lock,pair,append,bank", "workloads of the scenario annulus")
 	faultNames := flags.String("faults", "pause,kill,partition,scale", "faults of the scenario annulus")
 	anomalyNames := flags.String("tolerate", "torn-mget", "anomalies that are counted, but do not fail the run; may be empty")
 	_ = flags.Parse(arguments) // It exits after an error.

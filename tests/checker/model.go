@@ -13,6 +13,9 @@ const anyValue = "?"
 // apply is the sequential specification: it returns the key's next value, and whether Redis could have given the reply.
 // An operation with an unknown outcome allows any reply. If it never took effect, Porcupine orders it last.
 func apply(value string, op operation) (string, bool) {
+	if op.command.isTransaction() {
+		return applyTransaction(value, op)
+	}
 	if value == anyValue {
 		return applyToAnyValue(op), true
 	}
@@ -27,6 +30,11 @@ func apply(value string, op operation) (string, bool) {
 	case incr:
 		number, _ := strconv.Atoi(value) // An absent key counts as 0.
 		next = strconv.Itoa(number + 1)
+		reply = next
+	case incrBy:
+		number, _ := strconv.Atoi(value)
+		amount, _ := strconv.Atoi(op.argument)
+		next = strconv.Itoa(number + amount)
 		reply = next
 	case setNX:
 		if reply = "0"; value == absent {
@@ -51,7 +59,7 @@ func applyToAnyValue(op operation) string {
 		return op.argument
 	case op.outcome == unknown:
 		return anyValue
-	case op.command.isRead(), op.command == incr:
+	case op.command.isRead(), op.command == incr, op.command == incrBy:
 		return op.reply
 	case op.command == setNX && op.reply == "1":
 		return op.argument

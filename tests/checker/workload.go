@@ -21,6 +21,8 @@ var workloads = []workload{
 	{"list", []command{lrange, rpush}},
 	{"lock", []command{get, setNX, setNX}},
 	{"pair", []command{mget, mset}},
+	{"append", []command{readLists, appendLists, appendLists}},
+	{"bank", []command{audit, transfer, transfer}},
 }
 
 // keyLengths are the numbers of operations after which a key is retired. Short histories expose races on new keys, before
@@ -62,15 +64,23 @@ func (s *series) start(node int) (*key, operation) {
 		s.locks = map[int]string{}
 	}
 	s.current.started++
-	op := operation{command: pick(s.workload.commands)}
+	op := newOperation(pick(s.workload.commands), s.current.started*valueStep)
 	if held, isHeld := s.locks[node]; isHeld {
 		delete(s.locks, node)
 		return s.current, pick([]operation{{command: del}, {command: unlock, argument: held}})
 	}
-	if slices.Contains([]command{set, setNX, rpush, mset}, op.command) {
-		op.argument = strconv.Itoa(s.current.started * valueStep)
-	}
 	return s.current, op
+}
+
+// newOperation returns an operation that writes value, if it writes one.
+func newOperation(c command, value int) operation {
+	switch {
+	case c.isTransaction():
+		return operation{command: c, argument: drawTransaction(c, value)}
+	case slices.Contains([]command{set, setNX, rpush, mset}, c):
+		return operation{command: c, argument: strconv.Itoa(value)}
+	}
+	return operation{command: c}
 }
 
 // finish records an operation that has returned.
