@@ -187,7 +187,7 @@ fn prepare_full_compaction(store: &Store, tree: &Tree) -> Result<bool, fjall::Er
     let seqno = store.database.seqno();
     for _ in 0..SNAPSHOT_CHECKS {
         store.release()?;
-        if store.watermark() >= seqno {
+        if store.watermark() >= seqno && !store.is_pinned_before(seqno) {
             return Ok(store.mark(&[tree])? && store.flush(tree)?);
         }
         if !store.lifecycle.is_running() {

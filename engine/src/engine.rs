@@ -333,7 +333,7 @@ pub trait Engine: Send + Sync + 'static {
     }
 }
 
-/// A range of a keyspace as it was at one moment. An engine keeps on disk what was replaced since, so it is not for long.
+/// A range of a keyspace as it was at one moment. Until it is dropped, the engine retains on disk the data that is replaced.
 pub trait Frozen: Send + Sync {
     /// The value that a key of the range had.
     ///

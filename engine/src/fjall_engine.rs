@@ -7,12 +7,13 @@ use crate::engine::{
     Advice, Change, DiskSpace, DiskUsage, Engine, EngineError, Frozen, Live, Page, ScanRange, See, Space,
     check_keys,
 };
+use crate::frozen::FrozenRange;
 use crate::last_sync::LastSync;
 use crate::layout::{self, SHARDS};
 use crate::lifecycle::{Lifecycle, Role};
 use crate::maintenance::Maintenance;
 use crate::room::{KEPT_FREE_BYTES, TableRoom, free_bytes, keep_spare_room};
-use crate::store::{Store, View};
+use crate::store::Store;
 use crate::{inspection, open, split};
 use bytes::Bytes;
 use fjall::UserValue;
@@ -226,12 +227,7 @@ impl Engine for FjallEngine {
     }
 
     fn freeze(&self, space: Space, range: &ScanRange) -> Result<Box<dyn Frozen>, EngineError> {
-        Ok(Box::new(FrozenRange {
-            view: self.store.view(),
-            store: self.store.clone(),
-            space,
-            range: range.clone(),
-        }))
+        Ok(Box::new(FrozenRange::new(&self.store, space, range)))
     }
 
     fn simulated_read_time(&self) -> Option<Duration> {
@@ -281,25 +277,6 @@ impl Engine for FjallEngine {
 impl Drop for FjallEngine {
     fn drop(&mut self) {
         self.store.lifecycle.close();
-    }
-}
-
-/// A range as it was at one moment.
-struct FrozenRange {
-    view: Arc<View>,
-    store: Arc<Store>,
-    space: Space,
-    range: ScanRange,
-}
-
-impl Frozen for FrozenRange {
-    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        Ok(self.store.get_in(&self.view, self.space, key)?.map(to_bytes))
-    }
-
-    fn visit(&self, after: Option<&Bytes>, see: &mut See<'_>) -> Result<(), EngineError> {
-        let range = ScanRange { after: after.cloned().or(self.range.after.clone()), ..self.range.clone() };
-        self.store.visit_in(&self.view, self.space, &range, |key, value| see(&key, &value))
     }
 }
 

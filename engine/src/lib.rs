@@ -16,6 +16,7 @@ mod compaction;
 mod damage;
 mod engine;
 mod fjall_engine;
+mod frozen;
 mod inspection;
 mod journal;
 mod last_sync;

@@ -11,7 +11,7 @@ use parking_lot::{Mutex, MutexGuard, RwLock};
 use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 /// In write buffers: the size of all active memtables above which the largest is flushed, and the size of all memtables above which
@@ -39,6 +39,8 @@ pub(super) struct Store {
     flushing_bytes: AtomicU64,
     writer: Mutex<Writer>,
     view: RwLock<Arc<View>>,
+    /// The sequence numbers of frozen ranges.
+    pins: Mutex<Vec<Weak<SeqNo>>>,
     spaces: [Tree; 4],
     /// Set before the boundary leaves its start.
     pub(super) shards: OnceLock<Vec<Tree>>,
@@ -59,6 +61,12 @@ pub(super) struct Writer {
 pub(super) struct View {
     snapshot: Snapshot,
     pub(super) boundary: Boundary,
+}
+
+impl View {
+    pub(super) fn seqno(&self) -> SeqNo {
+        self.snapshot.seqno()
+    }
 }
 
 /// The trees of a database that was just opened.
@@ -87,6 +95,7 @@ impl Store {
             flushing_bytes: AtomicU64::new(0),
             writer: Mutex::default(),
             view: RwLock::new(Arc::new(View { snapshot: database.snapshot(), boundary })),
+            pins: Mutex::default(),
             spaces,
             shards,
             database,
@@ -117,7 +126,7 @@ impl Store {
         self.shard_or(space, boundary.shard_of(key).filter(|_| space == Space::Data))
     }
 
-    fn shard_or(&self, space: Space, shard: Option<usize>) -> &Tree {
+    pub(super) fn shard_or(&self, space: Space, shard: Option<usize>) -> &Tree {
         shard.zip(self.shards.get()).map_or(self.space(space), |(shard, shards)| &shards[shard])
     }
 
@@ -136,10 +145,17 @@ impl Store {
         value.map_err(|error| self.unreadable(&error))
     }
 
-    /// The value of a key in a view.
-    pub(super) fn get_in(&self, view: &View, space: Space, key: &[u8]) -> Result<Option<UserValue>, EngineError> {
-        let tree = self.tree_of(space, key, &view.boundary);
-        view.snapshot.get(&tree.keyspace, key).map_err(|error| self.unreadable(&error))
+    /// Records that a frozen range reads the store as of this sequence number, until the result is dropped.
+    pub(super) fn pin(&self, seqno: SeqNo) -> Arc<SeqNo> {
+        let (pin, mut pins) = (Arc::new(seqno), self.pins.lock());
+        pins.retain(|pin| pin.strong_count() > 0);
+        pins.push(Arc::downgrade(&pin));
+        pin
+    }
+
+    /// Whether a frozen range is older than this sequence number.
+    pub(super) fn is_pinned_before(&self, seqno: SeqNo) -> bool {
+        self.pins.lock().iter().filter_map(Weak::upgrade).any(|pin| *pin < seqno)
     }
 
     /// Passes the entries of a range in a view to `see`, in key order, until it breaks.
@@ -320,7 +336,7 @@ impl Store {
     }
 
     /// Converts a failed read. If stored data is corrupt, the engine is broken, and the next start verifies all tables.
-    fn unreadable(&self, error: &fjall::Error) -> EngineError {
+    pub(super) fn unreadable(&self, error: &fjall::Error) -> EngineError {
         if is_damage(error) && self.lifecycle.set_broken() {
             tracing::error!(%error, "stored data cannot be read; all of it is checked at the next start");
             damage::note(&self.directory, &format!("stored data could not be read: {error}"));

@@ -4,6 +4,7 @@ use crate::inspection::journals;
 use crate::layout::{Boundary, SHARDS};
 use crate::{Advice, Change, Engine, EngineError, FjallEngine, FjallOptions, Live, ScanRange, Space};
 use bytes::Bytes;
+use fjall::AbstractTree;
 use std::collections::BTreeMap;
 use std::fs;
 use std::ops::{ControlFlow, Range, RangeInclusive};
@@ -200,6 +201,22 @@ fn a_frozen_range_survives_the_split_and_holds_its_space_until_it_is_dropped() {
     assert!(expected.next().is_none() && frozen.get(&key(7)).unwrap() == Some(noise(7, 4000)));
     drop(frozen);
     model.until("the space is freed", |model| model.table_bytes() < 5 << 20);
+}
+
+#[test]
+fn a_frozen_range_does_not_retain_later_memtables() {
+    let place = tempfile::tempdir().unwrap();
+    let mut model = Model::new(place.path(), true);
+    model.write(0..100, |number| Some(noise(number, 4000)));
+    let frozen = model.engine.freeze(Space::Data, &ScanRange::everything()).unwrap();
+    model.write(0..5000, |number| Some(noise(number + 1, 4000)));
+    model.until("the flushed memtables are freed", |model| {
+        let store = model.engine.store();
+        store.release().unwrap();
+        let bytes = |tree: &crate::tree::Tree| tree.keyspace.tree.get_version_history_lock().memtable_size_sum();
+        store.trees().map(bytes).sum::<u64>() < 8 << 20
+    });
+    assert_eq!((frozen.get(&key(7)).unwrap(), frozen.get(&key(100)).unwrap()), (Some(noise(7, 4000)), None));
 }
 
 #[test]
