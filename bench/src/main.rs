@@ -17,6 +17,7 @@ mod ring;
 mod sessions;
 mod sizes;
 mod systems;
+mod transactions;
 
 use clap::{Parser, Subcommand};
 use std::process::ExitCode;
@@ -38,6 +39,8 @@ enum Benchmark {
     Compare(compare::Arguments),
     /// What job queues and caches ask for, beside Redis: workers that wait, a group with many consumers, and a flush.
     Queues(queues::Arguments),
+    /// Atomic transactions over several hash slots, beside execution slot by slot and beside a hash tag.
+    Transactions(transactions::Arguments),
     /// Well-behaved clients beside one that misbehaves: their throughput, their errors, and the memory of the nodes.
     Isolation(isolation::Arguments),
     /// What nodes cost in rings of several sizes: idle, and when keys are deleted.
@@ -67,6 +70,7 @@ fn run(benchmark: Benchmark) -> anyhow::Result<()> {
         Benchmark::Sessions(arguments) => sessions::run(&arguments),
         Benchmark::Isolation(arguments) => isolation::run(&arguments),
         Benchmark::Large(arguments) => large::run(&arguments),
+        Benchmark::Transactions(arguments) => transactions::run(&arguments),
         Benchmark::Sizes(arguments) => sizes::run(&arguments),
         Benchmark::Compare(arguments) => runtime()?.block_on(compare::run(&arguments)),
         Benchmark::Queues(arguments) => runtime()?.block_on(queues::run(&arguments)),

@@ -1,0 +1,188 @@
+//! What atomic transactions over several hash slots cost, each figure beside its limit.
+
+use crate::ring::Ring;
+use crate::systems::node_program;
+use anyhow::{Context, anyhow, ensure};
+use redis::{Connection, Pipeline, cmd, pipe};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+/// Ports of the first nodes of the ring that is measured, and of the baseline.
+const PORTS: [u16; 2] = [17801, 17851];
+const REPLY_MAX: Duration = Duration::from_secs(120);
+/// Commands that are sent at once while keys are created.
+const FILL_BATCH: usize = 500;
+const QUEUE_SCRIPT: &str = "redis.call('LPUSH', KEYS[1], redis.call('INCR', KEYS[2]))";
+const DELETE_SCRIPT: &str = "for _, key in ipairs(KEYS) do redis.call('DEL', key) end";
+
+/// Arguments of `transactions`.
+#[derive(clap::Args)]
+pub struct Arguments {
+    /// Node program of the baseline, such as an earlier release. Default: this one, with `crossSlotTransactions: Batch`.
+    #[arg(long)]
+    baseline: Option<PathBuf>,
+    /// Sizes of the rings. `EXEC` is measured on each, and everything else on the first.
+    #[arg(long, value_delimiter = ',', default_value = "3,12", value_parser = clap::value_parser!(u16).range(3..=50))]
+    nodes: Vec<u16>,
+    /// Clients, each connected to one node.
+    #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..))]
+    clients: u16,
+    /// Number of keys from which random ones are drawn.
+    #[arg(long, default_value_t = 20_000, value_parser = clap::value_parser!(u32).range(1..))]
+    keys: u32,
+    /// Number of keys that the large script deletes.
+    #[arg(long, default_value_t = 3000, value_parser = clap::value_parser!(u32).range(1..))]
+    script_keys: u32,
+    /// Duration of one load.
+    #[arg(long, default_value_t = 4.0)]
+    seconds: f64,
+    /// How often each load runs. It takes turns with its baseline, and the medians are compared.
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
+    rounds: u32,
+}
+
+/// One request of a client.
+#[derive(Clone, Copy)]
+enum Load {
+    /// A script on these two keys.
+    Queue([&'static str; 2]),
+    /// `EXEC` of `INCR` on five random keys.
+    Exec,
+    Incr,
+    Set,
+    Get,
+}
+
+/// Measures and prints all ratios, as Markdown.
+///
+/// # Errors
+/// When a ring cannot be started, or a request fails.
+pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
+    println!("| load | nodes | a second | baseline | a second | ratio | goal |");
+    println!("|---|---:|---:|---|---:|---:|---:|");
+    let program = node_program()?;
+    let (baseline_program, name) =
+        arguments.baseline.as_ref().map_or((&program, "`Batch`"), |earlier| (earlier, "other program"));
+    for (index, &nodes) in arguments.nodes.iter().enumerate() {
+        let directory = tempfile::tempdir().context("creating a directory for the data")?;
+        let atomic = arguments.start(&program, "Atomic", &directory.path().join("atomic"), nodes, PORTS[0])?;
+        let baseline =
+            arguments.start(baseline_program, "Batch", &directory.path().join("batch"), nodes, PORTS[1])?;
+        let row = |load: &str, baseline: &str, goal: f64, [rate, limit]: [f64; 2]| {
+            println!(
+                "| {load} | {nodes} | {rate:.0} | {baseline} | {limit:.0} | {:.2} | {goal:.1} |",
+                rate / limit
+            );
+        };
+        let beside_baseline = |load| arguments.in_turns([(&atomic, load), (&baseline, load)]);
+        row("`EXEC` on five random keys", name, 0.7, beside_baseline(Load::Exec)?);
+        if index > 0 {
+            continue;
+        }
+        let queues = [["q:wait", "q:id"], ["{q}:wait", "{q}:id"]].map(|keys| (&atomic, Load::Queue(keys)));
+        row("script on two hot slots", "with a hash tag", 0.5, arguments.in_turns(queues)?);
+        let load = format!("keys of a script that deletes {}", arguments.script_keys);
+        row(&load, "pipelined `INCR`", 0.5, arguments.large_script(&atomic)?);
+        for (load, command) in [(Load::Incr, "`INCR`"), (Load::Set, "`SET`"), (Load::Get, "`GET`")] {
+            row(command, name, 1.0, beside_baseline(load)?);
+        }
+    }
+    Ok(())
+}
+
+impl Arguments {
+    /// Starts a ring and increments each counter once, so that the slots have their ballots.
+    fn start(&self, program: &Path, mode: &str, directory: &Path, nodes: u16, port: u16) -> anyhow::Result<Ring> {
+        let mut command = Command::new("env");
+        command.arg(format!("ANNULUS_CROSS_SLOT_TRANSACTIONS={}", mode.to_lowercase()));
+        command.arg(program).arg("dev").arg("--dir").arg(directory);
+        command.args(["--nodes", &nodes.to_string(), "--resp-port", &port.to_string()]);
+        let ring = Ring::supervise(directory.to_owned(), &command)?;
+        let mut connection = connect(&ring, 1)?.remove(0);
+        for keys in names("counter", self.keys).chunks(FILL_BATCH) {
+            increments(keys).exec(&mut connection)?;
+        }
+        Ok(ring)
+    }
+
+    /// The median rates of two loads.
+    fn in_turns(&self, loads: [(&Ring, Load); 2]) -> anyhow::Result<[f64; 2]> {
+        self.medians(|| Ok([self.rate(loads[0])?, self.rate(loads[1])?]))
+    }
+
+    /// Keys a second, of a script that deletes them and of the pipeline that creates them.
+    fn large_script(&self, ring: &Ring) -> anyhow::Result<[f64; 2]> {
+        let (keys, mut connection) = (names("cached", self.script_keys), connect(ring, 1)?.remove(0));
+        let mut round = || {
+            let start = Instant::now();
+            increments(&keys).exec(&mut connection)?;
+            let pipeline = start.elapsed();
+            cmd("EVAL").arg(DELETE_SCRIPT).arg(keys.len()).arg(&keys).exec(&mut connection)?;
+            Ok([start.elapsed() - pipeline, pipeline].map(|time| keys.len() as f64 / time.as_secs_f64()))
+        };
+        // In the first round, the pipeline would pay for the ballots of both.
+        round()?;
+        self.medians(round)
+    }
+
+    fn medians(&self, mut round: impl FnMut() -> anyhow::Result<[f64; 2]>) -> anyhow::Result<[f64; 2]> {
+        let rounds = (0..self.rounds).map(|_| round()).collect::<anyhow::Result<Vec<_>>>()?;
+        Ok([0, 1].map(|side| crate::report::median(rounds.iter().map(|rates| rates[side]).collect())))
+    }
+
+    /// Requests a second of all clients, each in a closed loop.
+    fn rate(&self, (ring, load): (&Ring, Load)) -> anyhow::Result<f64> {
+        let (connections, duration) = (connect(ring, self.clients)?, Duration::try_from_secs_f64(self.seconds)?);
+        let start = Instant::now();
+        let client = |mut connection: Connection| {
+            let mut requests = 0_u32;
+            while start.elapsed() < duration {
+                self.request(load).exec(&mut connection)?;
+                requests += 1;
+            }
+            anyhow::Ok(requests)
+        };
+        let requests = std::thread::scope(|scope| {
+            let clients: Vec<_> = connections.into_iter().map(|each| scope.spawn(move || client(each))).collect();
+            let counts =
+                clients.into_iter().map(|client| client.join().map_err(|_| anyhow!("a client panicked"))?);
+            counts.sum::<anyhow::Result<u32>>()
+        })?;
+        ensure!(requests > 0, "no request was answered");
+        Ok(f64::from(requests) / start.elapsed().as_secs_f64())
+    }
+
+    fn request(&self, load: Load) -> Pipeline {
+        let (mut request, key) = (pipe(), |kind: &str| format!("{kind}:{}", rand::random_range(0..self.keys)));
+        match load {
+            Load::Queue(keys) => request.cmd("EVAL").arg(QUEUE_SCRIPT).arg(keys.len()).arg(&keys),
+            Load::Exec => (0..5).fold(request.atomic(), |request, _| request.incr(key("counter"), 1)),
+            Load::Incr => request.incr(key("counter"), 1),
+            Load::Set => request.set(key("value"), &[b'x'; 100]),
+            Load::Get => request.get(key("counter")),
+        };
+        request
+    }
+}
+
+/// Connections to the nodes in turn.
+fn connect(ring: &Ring, count: u16) -> anyhow::Result<Vec<Connection>> {
+    let nodes = ring.status()?.nodes;
+    let connections = nodes.iter().cycle().take(count.into()).map(|node| {
+        let connection = redis::Client::open(format!("redis://{}", node.resp))?.get_connection()?;
+        connection.set_read_timeout(Some(REPLY_MAX))?;
+        Ok(connection)
+    });
+    connections.collect()
+}
+
+fn names(kind: &str, count: u32) -> Vec<String> {
+    (0..count).map(|number| format!("{kind}:{number}")).collect()
+}
+
+fn increments(keys: &[String]) -> Pipeline {
+    let mut pipeline = pipe();
+    keys.iter().fold(&mut pipeline, |pipeline, key| pipeline.incr(key, 1));
+    pipeline
+}
