@@ -124,8 +124,11 @@ impl Client {
         transaction.end = trace::now();
         transaction.outcome = self.record(&mut transaction, reply.clone());
         let (id, outcome) = (transaction.id, transaction.outcome);
-        let error = reply.filter(|_| outcome != Outcome::Committed);
-        self.shared.trace.note(b'x', id as u64, format!("n-{node} {transaction:?} {error:?}").as_bytes());
+        if outcome == Outcome::Committed {
+            self.shared.trace.note(b'x', id as u64, format!("{transaction:?}").as_bytes());
+        } else {
+            self.shared.trace.say(|| format!("transaction {id} ({form:?}) at {}: {reply:?}", host::name(node)));
+        }
         self.shared.transactions.lock()[id] = transaction;
         outcome
     }
