@@ -19,13 +19,24 @@ pub trait Cluster: Send + Sync + 'static {
     async fn look(&self, member: MemberIndex) -> Result<MemberStatus, String>;
 
     /// What a member holds of some hash slots of one partition, all of it as it is now: every write that it has acknowledged
-    /// before, and of a transaction all or nothing. Refused if the member has other lists than `view` says.
+    /// before, and of a transaction all or nothing. Refused if the member has other lists than `view` says. With the ID of a
+    /// snapshot, it is read as it was then.
     async fn export(
         &self,
         view: &RingView,
         member: MemberIndex,
         slots: RangeInclusive<u16>,
+        snapshot: Option<u64>,
     ) -> Result<Box<dyn Pages>, String>;
+
+    /// Has a member execute a step for the snapshot with this ID, which is taken in the ring `view`.
+    async fn snapshot(
+        &self,
+        view: &RingView,
+        member: MemberIndex,
+        id: u64,
+        step: SnapshotStep,
+    ) -> Result<(), String>;
 
     /// See [`Backups::begin`](annulus_redis::Backups::begin).
     async fn begin_backup(&self) -> Result<u64, String>;
@@ -38,6 +49,21 @@ pub trait Cluster: Send + Sync + 'static {
 
     /// The time, in milliseconds since 1970.
     fn now_ms(&self) -> u64;
+}
+
+/// A step in the life of a node's snapshot. The first three take a [`Cut`](crate::Cut), and fail if the ring has changed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SnapshotStep {
+    /// Refuse new intents for a short time, and wait for the outcome of those that were accepted.
+    Pause,
+    /// Take the snapshot, within that pause.
+    Take,
+    /// End the pause. Fails if it was over already.
+    Confirm,
+    /// Retain the snapshot for longer. Fails if it was dropped, or never confirmed.
+    Renew,
+    /// End the pause, and drop the snapshot.
+    Release,
 }
 
 /// What a member says of itself.

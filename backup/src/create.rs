@@ -1,6 +1,7 @@
 //! Making a backup.
 
 use crate::cluster::Cluster;
+use crate::cut::{self, NO_CUT};
 use crate::encryption::Recipient;
 use crate::file::OpenFile;
 use crate::folder::is_of_backup;
@@ -27,6 +28,8 @@ const SPANS_AHEAD: usize = 4;
 const PIECES_AHEAD: usize = 4;
 /// How often a backup goes on by itself after a holder was lost in the middle of a hash slot.
 const ATTEMPTS_MAX: u32 = 20;
+/// Up to this attempt, a backup that has lost its snapshots starts again with a new cut. Later ones continue without a cut, so that it ends.
+const NEW_CUT_ATTEMPT_MAX: u32 = 5;
 /// A backup whose folder was written to longer ago is left for good: one that is made completes a file every few minutes. It is not gone on
 /// with, but removed: by the next night at the latest, whose backup needs the room.
 const SILENT_MS_MAX: u64 = 12 * 3_600_000;
@@ -72,8 +75,8 @@ impl Default for Options {
 
 /// Makes a backup in a folder of its own in `to`, or goes on with one that was interrupted.
 ///
-/// What was acknowledged before it began is in it; each hash slot is as it was at one moment, and of a transaction there is all
-/// or nothing. There is no backup until it is complete.
+/// What was acknowledged before it began is in it; each hash slot is as it was at one moment, and of a transaction on it there is all
+/// or nothing. From data level 5 on, that holds for transactions over several slots too: see [`Cut`](crate::Cut). There is no backup until it is complete.
 ///
 /// # Errors
 /// [`Error`]; backups that were there are left as they are.
@@ -113,7 +116,7 @@ pub async fn create(
     let manifest = match begun {
         Some(begun) if begun.number.is_none() || under_way::goes_on(&*cluster, begun.number).await? => begun,
         _ => {
-            let number = under_way::begin(&*cluster).await;
+            let number = if cut::is_needed(&*cluster) { None } else { under_way::begin(&*cluster).await };
             Manifest { encrypted_for, number, ..Manifest::begin(&name, id, now_ms) }
         }
     };
@@ -132,15 +135,49 @@ pub async fn create(
         written => Ok(written?),
     };
     under_way::end(&*cluster, number).await;
+    if let Some(snapshots) = reader.snapshots() {
+        snapshots.release(&*cluster).await;
+    }
     let manifest = written?;
     let said = remove_needless(to, &manifest, options.keep).await.unwrap_or_else(|left| {
         tracing::warn!(left);
         Some(left)
     });
-    let said: Vec<&str> =
-        manifest.number.is_none().then_some(MOVES_NOT_KEPT).into_iter().chain(said.as_deref()).collect();
+    let said: Vec<&str> = inconsistency(&*cluster, &manifest).into_iter().chain(said.as_deref()).collect();
     progress.update(|report| report.message = said.join("; "));
     Ok(manifest)
+}
+
+/// The message for a complete backup that guarantees less than others at the cluster's data level.
+fn inconsistency(cluster: &dyn Cluster, manifest: &Manifest) -> Option<&'static str> {
+    if cut::is_needed(cluster) {
+        manifest.cut.is_none().then_some(NO_CUT)
+    } else {
+        manifest.number.is_none().then_some(MOVES_NOT_KEPT)
+    }
+}
+
+/// Has the reader read from the backup's cut. If there is none yet, or its snapshots are lost, the backup starts again with a new one.
+async fn with_cut(reader: &Reader, manifest: Manifest) -> Result<Manifest, Error> {
+    let is_read_without = manifest.cut.is_none() && manifest.next_slot > 0;
+    if !cut::is_needed(&*reader.cluster) || is_read_without {
+        return Ok(manifest);
+    }
+    if let Some(cut) = &manifest.cut {
+        reader.read_from(cut::resume(reader, cut).await?);
+        if reader.snapshots().is_some() {
+            return Ok(manifest);
+        }
+        tracing::warn!("too few nodes still have the snapshots of the backup");
+    }
+    let may_start_again = manifest.attempt <= NEW_CUT_ATTEMPT_MAX || manifest.next_slot == 0;
+    reader.read_from(if may_start_again { cut::take(reader).await? } else { None });
+    Ok(match reader.snapshots() {
+        Some(new) => {
+            Manifest { cut: Some(new.cut), next_slot: 0, keys: 0, bytes: 0, files: Vec::new(), ..manifest }
+        }
+        None => Manifest { cut: None, ..manifest },
+    })
 }
 
 /// Tells the data of a cluster from that of others: each draws its hash key, which stays with the volumes.
@@ -193,14 +230,14 @@ async fn write_all(
     progress: &Progress,
 ) -> Result<Manifest, Error> {
     let span_slots = manifest.span_slots.max(span_slots(bytes));
-    let manifest = Manifest { span_slots, ..manifest };
+    let manifest = with_cut(reader, Manifest { span_slots, ..manifest }).await?;
     manifest.write_unfinished(folder).await?;
     let noted_files = manifest.files.len();
     let (folder, file_bytes, recipient) = (folder.clone(), options.file_bytes, options.recipient);
     let mut writer = Writer { folder, manifest, open: None, noted_files, file_bytes, recipient };
     let number = writer.manifest.number;
-    writer.manifest.number =
-        under_way::during(&*reader.cluster, number, fill_again(reader, &mut writer, bytes, progress)).await?;
+    let work = cut::during(reader, fill_again(reader, &mut writer, bytes, progress));
+    writer.manifest.number = under_way::during(&*reader.cluster, number, work).await?;
     writer.finish(reader.cluster.now_ms()).await
 }
 
@@ -217,7 +254,8 @@ async fn fill_again(
         if error.is_final() {
             return Err(error);
         }
-        writer.go_back().await?;
+        progress.update(|report| report.message = error.to_string());
+        writer.go_back(reader).await?;
         let next = writer.manifest.next_slot;
         attempts = if next > reached { 1 } else { attempts + 1 };
         reached = next;
@@ -225,7 +263,6 @@ async fn fill_again(
             return Err(error);
         }
         tracing::warn!(%error, next_slot = next, "going on from the last file that is complete");
-        progress.update(|report| report.message = error.to_string());
         tokio::time::sleep(LOOK_PAUSE).await;
     }
     Ok(())
@@ -381,9 +418,12 @@ impl Writer {
     }
 
     /// Forgets what was written since a backup could go on last.
-    async fn go_back(&mut self) -> Result<(), Error> {
+    async fn go_back(&mut self, reader: &Reader) -> Result<(), Error> {
         let noted = self.noted().await?;
-        self.manifest = Manifest { attempt: noted.attempt + 1, ..noted };
+        let manifest = with_cut(reader, Manifest { attempt: noted.attempt + 1, ..noted }).await?;
+        // That may have taken minutes, in which another program may have resumed the backup.
+        self.noted().await?;
+        self.manifest = manifest;
         self.noted_files = self.manifest.files.len();
         self.manifest.write_unfinished(&self.folder).await
     }

@@ -8,11 +8,12 @@
 use crate::cluster::MemberStatus;
 use dynamo::preference::MemberIndex;
 use dynamo::ring::{Member, Placement, Ring};
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use uuid::Uuid;
 
 /// For whom each member has kept writes since before the backup began. A member that is missing has not answered yet.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Kept(BTreeMap<Uuid, BTreeSet<Uuid>>);
 
 /// Holders that can be read, the owner of the partition first, and how many of them have to be.

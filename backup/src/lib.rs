@@ -9,6 +9,7 @@
 
 mod cluster;
 mod create;
+mod cut;
 mod encryption;
 mod error;
 mod file;
@@ -29,8 +30,9 @@ mod restore;
 mod stores;
 mod under_way;
 
-pub use cluster::{Cluster, MemberStatus, Pages};
+pub use cluster::{Cluster, MemberStatus, Pages, SnapshotStep};
 pub use create::{Options, create};
+pub use cut::Cut;
 pub use encryption::{Identity, Recipient};
 pub use error::Error;
 pub use folder::Folder;

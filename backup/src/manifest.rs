@@ -4,7 +4,7 @@ use crate::encryption::Identity;
 use crate::file::{Received, read_whole};
 use crate::folder::{MANIFEST, UNFINISHED};
 use crate::reader::SPAN_SLOTS_MAX;
-use crate::{Error, Folder};
+use crate::{Cut, Error, Folder};
 use futures::{StreamExt, TryStreamExt};
 use serde::{Deserialize, Serialize};
 use std::io::Read;
@@ -43,6 +43,9 @@ pub struct Manifest {
     /// By which the cluster has kept for it what clients have moved between hash slots. `None`: it has not, as with earlier versions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub number: Option<u64>,
+    /// The consistent cut that it is read from. `None`: its hash slots are from different moments, as below data level 5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cut: Option<Cut>,
     /// When it began (RFC 3339): what was acknowledged before is in it.
     pub began_at: String,
     /// When it was complete; empty: not yet.

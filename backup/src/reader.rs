@@ -2,6 +2,7 @@
 
 use crate::Error;
 use crate::cluster::{Cluster, MemberStatus};
+use crate::cut::Snapshots;
 use crate::holders::Kept;
 use crate::large::Large;
 use crate::merge::Merged;
@@ -9,10 +10,12 @@ use crate::pace::Pace;
 use crate::progress::Progress;
 use annulus_redis::database::Database;
 use annulus_redis::rdb::{Item, Items, Piece, Taken};
+use dynamo::preference::MemberIndex;
 use dynamo::ring::RingView;
 use dynamo::token::{SLOTS, Token, slot_tokens, slots};
 use futures::future::join_all;
 use parking_lot::Mutex;
+use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,6 +31,8 @@ const SPAN_BYTES: u64 = 32 << 20;
 pub(crate) const SPAN_SLOTS_MAX: u16 = SLOTS / 16;
 /// Pause between two questions to members that are away, or keep writes for others.
 pub(crate) const LOOK_PAUSE: Duration = Duration::from_millis(500);
+/// How long the snapshots of a partition are asked for. Then the backup checks whether it has lost them.
+const SNAPSHOT_WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// What is made of keys that were read.
 pub(crate) trait Batch: Default + Send + 'static {
@@ -85,8 +90,10 @@ pub(crate) fn span_slots(bytes: u64) -> u16 {
 pub(crate) struct Reader {
     pub(crate) cluster: Arc<dyn Cluster>,
     kept: Mutex<Kept>,
+    /// `None`: the current data is read.
+    snapshots: Mutex<Option<Snapshots>>,
     pace: Arc<Pace>,
-    wait_max: Duration,
+    pub(crate) wait_max: Duration,
 }
 
 impl Reader {
@@ -94,19 +101,33 @@ impl Reader {
     pub(crate) fn new(cluster: Arc<dyn Cluster>, limit: Option<u64>, wait_max: Duration) -> Self {
         let asked = cluster.clone();
         let pace = Arc::new(Pace::new(move || limit_of(&*asked, limit)));
-        Self { cluster, kept: Mutex::default(), pace, wait_max }
+        Self { cluster, kept: Mutex::default(), snapshots: Mutex::default(), pace, wait_max }
+    }
+
+    pub(crate) fn snapshots(&self) -> Option<Snapshots> {
+        self.snapshots.lock().clone()
+    }
+
+    /// Reads from these snapshots from now on, or from the current data.
+    pub(crate) fn read_from(&self, snapshots: Option<Snapshots>) {
+        *self.snapshots.lock() = snapshots;
+    }
+
+    /// The hints from before the backup that members still have.
+    pub(crate) fn hints(&self) -> Kept {
+        self.kept.lock().clone()
     }
 
     /// Asks the members that have not said yet that they keep no writes from before. Returns what all say that answer.
-    async fn look(&self, view: &RingView) -> Vec<MemberStatus> {
+    pub(crate) async fn look(&self, view: &RingView) -> BTreeMap<MemberIndex, MemberStatus> {
         let members = view.ring().members.iter().filter(|member| !member.gone);
         let asked = members.map(|member| async move { (member, self.cluster.look(member.index).await) });
-        let mut looks = Vec::new();
+        let mut looks = BTreeMap::new();
         for (member, look) in join_all(asked).await {
             match look {
                 Ok(look) => {
                     self.kept.lock().heard(member.incarnation, &look);
-                    looks.push(look);
+                    looks.insert(member.index, look);
                 }
                 Err(error) => tracing::debug!(member = member.name, error, "a node does not answer"),
             }
@@ -121,9 +142,9 @@ impl Reader {
             let view = self.view()?;
             let looks = self.look(&view).await;
             let members = view.ring().members.iter().filter(|member| !member.gone).count();
-            let keys_total = looks.iter().map(|look| look.keys_owned).sum();
+            let keys_total = looks.values().map(|look| look.keys_owned).sum();
             progress.update(|report| report.keys_total = (looks.len() == members).then_some(keys_total));
-            let Some(why) = self.missing(&view) else { return Ok(looks.iter().map(|look| look.bytes).sum()) };
+            let Some(why) = self.missing(&view) else { return Ok(looks.values().map(|look| look.bytes).sum()) };
             if Instant::now() >= until {
                 return Err(Error::Cluster(why));
             }
@@ -207,19 +228,21 @@ impl Reader {
 
     /// Has enough holders export slots from `first` on, as far as they are of one partition. Returns the last of them.
     async fn open(&self, first: u16, last: u16) -> Result<(Merged, u16), Error> {
-        let until = Instant::now() + self.wait_max;
+        let snapshots = self.snapshots();
+        let cut = snapshots.as_ref().map(|snapshots| &snapshots.cut);
+        let until = Instant::now() + if cut.is_some() { SNAPSHOT_WAIT_MAX } else { self.wait_max };
         loop {
-            let view = self.view()?;
+            let view = snapshots.as_ref().map_or_else(|| self.view(), |snapshots| Ok(snapshots.view.clone()))?;
             let partition = view.partition(Token(slot_tokens(first).0));
             let end = u16::try_from(slots(partition, view.count()).end - 1).unwrap_or(last).min(last);
             let placement = view.placement(partition).ok_or_else(no_ring)?;
-            let choice = self.kept.lock().choose(view.ring(), placement);
+            let choice = cut.map_or(&*self.kept.lock(), |cut| &cut.hints).choose(view.ring(), placement);
             let (mut exports, mut failures) = (Vec::new(), Vec::new());
             for &holder in &choice.holders {
                 if exports.len() == choice.needed {
                     break;
                 }
-                match self.cluster.export(&view, holder, first..=end).await {
+                match self.cluster.export(&view, holder, first..=end, cut.map(|cut| cut.id)).await {
                     Ok(pages) => exports.push(pages),
                     Err(error) => {
                         let name = view.member(holder).map_or("?", |member| &member.name);

@@ -13,9 +13,11 @@ use crate::ring_state::InstallError;
 use crate::storage::MemoryEngine;
 use crate::sync::Exporting;
 use crate::tls::Tls;
-use annulus_backup::{Cluster, MemberStatus, Pages};
+use annulus_backup::{Cluster, MemberStatus, Pages, SnapshotStep};
+use annulus_proto::uuid_bytes;
 use annulus_proto::v1::control_client::ControlClient;
-use annulus_proto::v1::{GetRingRequest, NodeStatus, SignedRing, StatusRequest};
+use annulus_proto::v1::snapshot_request::Step;
+use annulus_proto::v1::{GetRingRequest, NodeStatus, SignedRing, SnapshotRequest, StatusRequest};
 use annulus_redis::Backups;
 use annulus_redis::store::KeyValue;
 use bytes::Bytes;
@@ -106,11 +108,6 @@ impl Guest {
     pub fn store(&self) -> Arc<Coordinator> {
         Arc::new(self.coordinator.clone())
     }
-
-    async fn status(&self, member: MemberIndex) -> Result<NodeStatus, CallError> {
-        let (channel, _) = self.coordinator.parts.peers.bulk_channel(member).await?;
-        call(CALL_TIMEOUT, ControlClient::new(channel).status(StatusRequest {})).await
-    }
 }
 
 #[tonic::async_trait]
@@ -120,7 +117,7 @@ impl Cluster for Guest {
     }
 
     async fn look(&self, member: MemberIndex) -> Result<MemberStatus, String> {
-        let status = self.status(member).await.map_err(|error| error.to_string())?;
+        let status = status_of(&self.coordinator.parts, member).await.map_err(|error| error.to_string())?;
         if status.epoch == 0 {
             return Err(String::from("it has no ring"));
         }
@@ -133,9 +130,31 @@ impl Cluster for Guest {
         view: &RingView,
         member: MemberIndex,
         slots: RangeInclusive<u16>,
+        snapshot: Option<u64>,
     ) -> Result<Box<dyn Pages>, String> {
-        let exporting = Exporting::begin(&self.coordinator.parts.peers, view, member, slots).await;
+        let exporting = Exporting::begin(&self.coordinator.parts.peers, view, member, slots, snapshot).await;
         Ok(Box::new(exporting.map_err(|error| error.to_string())?))
+    }
+
+    async fn snapshot(
+        &self,
+        view: &RingView,
+        member: MemberIndex,
+        id: u64,
+        step: SnapshotStep,
+    ) -> Result<(), String> {
+        let (mut client, incarnation) =
+            self.coordinator.parts.peers.client(member).await.map_err(|error| error.to_string())?;
+        let step = match step {
+            SnapshotStep::Pause => Step::Pause,
+            SnapshotStep::Take => Step::Take,
+            SnapshotStep::Confirm => Step::Confirm,
+            SnapshotStep::Renew => Step::Renew,
+            SnapshotStep::Release => Step::Release,
+        };
+        let (cluster, incarnation) = (uuid_bytes(view.ring().cluster), uuid_bytes(incarnation));
+        let request = SnapshotRequest { cluster, incarnation, epoch: view.epoch(), id, step: step.into() };
+        call(CALL_TIMEOUT, client.snapshot(request)).await.map(drop).map_err(|error| error.to_string())
     }
 
     async fn begin_backup(&self) -> Result<u64, String> {
@@ -173,19 +192,26 @@ async fn ask_for_rings(parts: Arc<NodeParts>) {
         let Some(installed) = parts.ring.load() else { continue };
         let members = installed.view.ring().members.iter().filter(|member| !member.gone);
         for member in members {
-            let Ok((channel, _)) = parts.peers.bulk_channel(member.index).await else { continue };
-            let mut client = ControlClient::new(channel).max_decoding_message_size(crate::control::RING_BYTES_MAX);
-            let Ok(status) = call(CALL_TIMEOUT, client.status(StatusRequest {})).await else { continue };
-            if status.epoch > installed.view.epoch()
-                && let Ok(answer) = call(CALL_TIMEOUT, client.get_ring(GetRingRequest {})).await
-                && let Some(ring) = answer.ring
-            {
-                parts.peers.offer_ring(ring).await;
-            }
             // Members tell each other: one is enough.
-            break;
+            if status_of(&parts, member.index).await.is_ok() {
+                break;
+            }
         }
     }
+}
+
+/// Asks a member for its status. If it has a newer ring, that is installed here.
+async fn status_of(parts: &NodeParts, member: MemberIndex) -> Result<NodeStatus, CallError> {
+    let (channel, _) = parts.peers.bulk_channel(member).await?;
+    let mut client = ControlClient::new(channel).max_decoding_message_size(crate::control::RING_BYTES_MAX);
+    let status = call(CALL_TIMEOUT, client.status(StatusRequest {})).await?;
+    if parts.ring.load().is_some_and(|installed| status.epoch > installed.view.epoch())
+        && let Ok(answer) = call(CALL_TIMEOUT, client.get_ring(GetRingRequest {})).await
+        && let Some(ring) = answer.ring
+    {
+        parts.peers.offer_ring(ring).await;
+    }
+    Ok(status)
 }
 
 async fn ring_of(connector: &Connector, node: &str) -> Result<Option<SignedRing>, CallError> {

@@ -10,7 +10,7 @@ use crate::replica::{self, Overlay, Overlays, READ_LEASE_TERM, Replica, WallCloc
 use crate::ring_state::RingState;
 use crate::server;
 use crate::storage::{ActorIds, Committer, DiskMetrics, Engine, EngineError, Space};
-use crate::sync::{AntiEntropy, Delivery, Filling, Puller, Unlisted};
+use crate::sync::{AntiEntropy, Delivery, Filling, Puller, Snapshots, Unlisted};
 use crate::tls::Tls;
 use crate::tombstones::{Collector, sweep_collections};
 use annulus_pki::Role;
@@ -204,6 +204,7 @@ pub(crate) fn assemble(
     let anti_entropy = AntiEntropy::new(puller.clone(), limits.repair_pause);
     let collector = Collector::new(ring.clone(), replica.clone(), peers.clone(), &limits);
     let parts = NodeParts {
+        snapshots: Snapshots::new(ring.clone(), replica.clone(), limits.disk_reserve_bytes),
         name: identity.name,
         started: Instant::now(),
         ring,

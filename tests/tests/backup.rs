@@ -412,7 +412,7 @@ fn a_backup_without_room_ends_at_once_and_says_so() -> anyhow::Result<()> {
     ring.stop()
 }
 
-/// It cannot note in the cluster that it is under way.
+/// Its nodes have no room to retain snapshots.
 #[test]
 fn a_cluster_with_full_disks_is_backed_up() -> anyhow::Result<()> {
     let mut ring = Ring::start(&["--nodes", "3", "--partitions", "16"])?;

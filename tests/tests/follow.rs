@@ -337,7 +337,8 @@ fn stored_keys(ring: &Ring) -> anyhow::Result<u64> {
 #[test]
 fn what_is_moved_to_another_hash_slot_during_a_backup_is_in_it() -> anyhow::Result<()> {
     const KEYS: u64 = 2000;
-    let flags = ["--nodes", "3", "--partitions", "64"];
+    // At later levels a backup is one cut: see `atomic.rs`.
+    let flags = ["--nodes", "3", "--partitions", "64", "--data-level", "4"];
     let (mut ring, mut other) = (Ring::start(&flags)?, Ring::start(&flags)?);
     let folder = tempfile::tempdir()?;
     let url = format!("file://{}", folder.path().display());

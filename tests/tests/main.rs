@@ -1,6 +1,7 @@
 //! Rings of real processes, what was released, and what is written down. One program, so that they are linked once and run side by side.
 
 mod architecture;
+mod atomic;
 mod backup;
 mod dev;
 mod follow;

@@ -1,6 +1,7 @@
 //! Backups of a cluster in memory, into folders and object stores that fail.
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
+mod cut;
 mod memory;
 mod object_store;
 mod stores;
@@ -8,8 +9,9 @@ mod stores;
 use annulus_backup::{Error, Folder, Keep, Manifest, Options, Progress, backups, create, verify};
 use annulus_redis::rdb::{File, Value};
 use bytes::Bytes;
+use dynamo::ring::LEVEL_NOTES;
 use flate2::read::MultiGzDecoder;
-use memory::{KEYS, cluster};
+use memory::{KEYS, cluster, cluster_at};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::sync::atomic::Ordering::Relaxed;
@@ -106,7 +108,7 @@ async fn a_program_that_is_killed_leaves_no_backup_and_the_next_one_goes_on() {
 #[tokio::test]
 async fn a_backup_that_nodes_have_given_up_is_completed_and_says_so() {
     let (place, to) = folder();
-    let cluster = cluster(-1, Duration::from_millis(1));
+    let cluster = cluster_at(LEVEL_NOTES, -1, Duration::from_millis(1));
     let (name, progress) = (options("one"), Progress::default());
     let (ended, ()) = tokio::join!(create(cluster.clone(), &to, &name, &progress), async {
         while progress.report().keys == 0 {
@@ -123,7 +125,7 @@ async fn a_backup_that_nodes_have_given_up_is_completed_and_says_so() {
 #[tokio::test(start_paused = true)]
 async fn a_cluster_that_takes_no_writes_is_backed_up_all_the_same() {
     let (place, to) = folder();
-    let (cluster, progress) = (cluster(-1, Duration::ZERO), Progress::default());
+    let (cluster, progress) = (cluster_at(LEVEL_NOTES, -1, Duration::ZERO), Progress::default());
     cluster.0.number.store(0, Relaxed);
     check(&place, &create(cluster, &to, &options("one"), &progress).await.unwrap());
     assert!(progress.report().message.contains("may be missing"), "{}", progress.report().message);

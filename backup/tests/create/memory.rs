@@ -1,15 +1,15 @@
 //! A cluster in memory whose holders differ, fail and come back.
 
-use annulus_backup::{Cluster, MemberStatus, Pages};
+use annulus_backup::{Cluster, MemberStatus, Pages, SnapshotStep};
 use async_trait::async_trait;
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::{Actor, Object, Payload, Value as Written};
 use dynamo::preference::MemberIndex;
-use dynamo::ring::{Member, Placement, Ring, RingView};
+use dynamo::ring::{LEVEL_NEWEST, Member, Placement, Ring, RingView};
 use dynamo::token::{HashKey, Token, slot_tokens};
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering::Relaxed};
@@ -32,6 +32,12 @@ pub(crate) struct Memory {
     pub(crate) now_ms: AtomicU64,
     /// Backups of other numbers are given up. Zero: no write is taken.
     pub(crate) number: AtomicU64,
+    /// The confirmed snapshots, by holder and ID.
+    pub(crate) snapshots: Mutex<BTreeSet<(u16, u64)>>,
+    /// Steps of snapshots that fail, with their holder.
+    pub(crate) failing: Mutex<Vec<(u16, SnapshotStep)>>,
+    /// The snapshot that each export has read.
+    pub(crate) read: Mutex<Vec<Option<u64>>>,
 }
 
 struct Items(Vec<(Bytes, Bytes)>, Arc<Memory>);
@@ -70,7 +76,12 @@ impl Cluster for Shared {
         _: &RingView,
         member: MemberIndex,
         slots: RangeInclusive<u16>,
+        snapshot: Option<u64>,
     ) -> Result<Box<dyn Pages>, String> {
+        if snapshot.is_some_and(|id| !self.0.snapshots.lock().contains(&(member.0, id))) {
+            return Err(String::from("no such snapshot"));
+        }
+        self.0.read.lock().push(snapshot);
         let (first, last) = (slot_tokens(*slots.start()).0, slot_tokens(*slots.end()).1);
         let all = &self.0.holders[usize::from(member.0)];
         let of_slots = all.iter().filter(|((token, _), _)| (first..=last).contains(&token.0));
@@ -79,6 +90,24 @@ impl Cluster for Shared {
         // Each refers to it, and so does this.
         self.0.exports.lock().push(Arc::strong_count(&self.0) - 1);
         Ok(Box::new(export))
+    }
+
+    async fn snapshot(
+        &self,
+        _: &RingView,
+        member: MemberIndex,
+        id: u64,
+        step: SnapshotStep,
+    ) -> Result<(), String> {
+        let (mut snapshots, snapshot) = (self.0.snapshots.lock(), (member.0, id));
+        match step {
+            _ if self.0.failing.lock().contains(&(member.0, step)) => return Err(String::from("the step fails")),
+            SnapshotStep::Renew if !snapshots.contains(&snapshot) => return Err(String::from("no such snapshot")),
+            SnapshotStep::Confirm => drop(snapshots.insert(snapshot)),
+            SnapshotStep::Release => drop(snapshots.remove(&snapshot)),
+            _ => {}
+        }
+        Ok(())
     }
 
     async fn begin_backup(&self) -> Result<u64, String> {
@@ -106,6 +135,11 @@ fn object(holder: u64, value: &str) -> Object {
 
 /// Each key is at two of the three nodes, as if the third had been away.
 pub(crate) fn cluster(pages_left: i64, page_time: Duration) -> Arc<Shared> {
+    cluster_at(LEVEL_NEWEST, pages_left, page_time)
+}
+
+/// Such a cluster at a data level.
+pub(crate) fn cluster_at(level: u32, pages_left: i64, page_time: Duration) -> Arc<Shared> {
     let member = |index| Member {
         index: MemberIndex(index),
         incarnation: Uuid::from_u128(u128::from(index) + 1),
@@ -119,6 +153,7 @@ pub(crate) fn cluster(pages_left: i64, page_time: Duration) -> Arc<Shared> {
     };
     let ring = Ring {
         cluster: Uuid::from_u128(7),
+        level,
         copy_bytes_per_second: 1 << 30,
         hash_key: HashKey([7; 16]),
         members: (0..3).map(member).collect(),
@@ -138,5 +173,17 @@ pub(crate) fn cluster(pages_left: i64, page_time: Duration) -> Arc<Shared> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis();
     let (pages_left, now_ms) = (AtomicI64::new(pages_left), AtomicU64::new(u64::try_from(now).unwrap()));
     let (exports, number) = (Mutex::default(), AtomicU64::new(1));
-    Arc::new(Shared(Arc::new(Memory { view, holders, pages_left, page_time, exports, now_ms, number })))
+    let (snapshots, failing, read) = Default::default();
+    Arc::new(Shared(Arc::new(Memory {
+        view,
+        holders,
+        pages_left,
+        page_time,
+        exports,
+        now_ms,
+        number,
+        snapshots,
+        failing,
+        read,
+    })))
 }

@@ -15,8 +15,8 @@ use annulus_proto::v1::peer_server::Peer;
 use annulus_proto::v1::{
     Attempt, Ballot, CollectReply, CollectRequest, CompareReply, CompareRequest, Coordinate, Coordinated,
     ExportRequest, Failure, Found, Hint, PageReply, PageRequest, PullReply, PullRequest, Read, Request,
-    StaleEpoch, Stored, TakeReply, TakeRequest, Transact, Wait, coordinate, failure, found, read, reply,
-    request::Operation,
+    SnapshotReply, SnapshotRequest, StaleEpoch, Stored, TakeReply, TakeRequest, Transact, Wait, coordinate,
+    failure, found, read, reply, request::Operation,
 };
 use bytes::Bytes;
 use dynamo::dating::Dating;
@@ -77,7 +77,11 @@ impl Peer for Coordinator {
         &self,
         requests: tonic::Request<Streaming<ExportRequest>>,
     ) -> Result<Response<Self::ExportStream>, Status> {
-        sync::export(&self.parts.puller, requests.into_inner()).await.map(Response::new)
+        sync::export(&self.parts.puller, &self.parts.snapshots, requests.into_inner()).await.map(Response::new)
+    }
+
+    async fn snapshot(&self, request: tonic::Request<SnapshotRequest>) -> Result<Response<SnapshotReply>, Status> {
+        self.parts.snapshots.answer(request.get_ref()).await.map(Response::new)
     }
 
     async fn collect(&self, request: tonic::Request<CollectRequest>) -> Result<Response<CollectReply>, Status> {

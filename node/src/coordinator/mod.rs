@@ -36,7 +36,7 @@ use crate::peers::Peers;
 use crate::replica::{Replica, ReplicaError};
 use crate::ring_state::{Installed, RingState};
 use crate::storage::StorageError;
-use crate::sync::{AntiEntropy, Filling, Puller};
+use crate::sync::{AntiEntropy, Filling, Puller, Snapshots};
 use crate::tls::Tls;
 use crate::tombstones::Collector;
 use annulus_redis::Acl;
@@ -80,6 +80,8 @@ pub(crate) struct NodeParts {
     pub peers: Arc<Peers>,
     /// How data gets here from other members, and from here to them.
     pub puller: Arc<Puller>,
+    /// Snapshots that backups read.
+    pub snapshots: Arc<Snapshots>,
     /// Partitions that are copied here.
     pub filling: Arc<Filling>,
     /// Keeps replicas equal.

@@ -26,6 +26,7 @@ mod ledger;
 mod lines;
 mod notes;
 mod objects;
+mod pause;
 mod prefetch;
 mod read_leases;
 mod recount;
@@ -43,6 +44,7 @@ pub use hints::{HeldHint, HintPage, Hints};
 pub use leaves::Leaves;
 pub use lines::{Lines, Standing};
 pub use objects::{Hashed, Objects, Overlay, Prefetch, RecordChange};
+pub use pause::Pauses;
 pub use read_leases::{Alone, Here, NodeId, READ_LEASE_TERM, ReadLeases};
 pub use storage_key::{split_storage_key, storage_key, token_and_key};
 pub(crate) use transaction::slot_token;
@@ -95,6 +97,8 @@ pub struct Replica {
     pub changes: Changes,
     /// Leases by which this node, or others, read keys without a quorum.
     pub read_leases: ReadLeases,
+    /// Pauses of the transactions over several slots, for backups.
+    pub pauses: Pauses,
     unreplicated: Unreplicated,
     records: Records,
     message_queues: MessageQueues,
@@ -224,6 +228,7 @@ impl Replica {
             lines: Lines::default(),
             changes: Changes::default(),
             read_leases: ReadLeases::default(),
+            pauses: Pauses::default(),
             unreplicated: Unreplicated::default(),
             records: Records::open(objects(overlays.slots))?,
             message_queues: MessageQueues::default(),

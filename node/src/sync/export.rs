@@ -4,10 +4,11 @@ use super::for_peers::addressed;
 use super::packed::{Packer, unpack};
 use super::page::PageError;
 use super::pull::Puller;
+use super::snapshot::{Snapshot, Snapshots};
 use crate::peers::{CallError, Peers, call, unreadable};
 use crate::replica::{storage_key, token_and_key};
 use crate::ring_state::Installed;
-use crate::storage::{Engine, EngineError, Frozen, ScanRange, Space, Work};
+use crate::storage::{Engine, EngineError, Work};
 use annulus_proto::uuid_bytes;
 use annulus_proto::v1::{ExportRequest, PageReply, SlotRange};
 use annulus_redis::database::Database;
@@ -41,10 +42,9 @@ const PAGE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Some hash slots of this node as they were at one moment.
 struct Export {
-    frozen: Box<dyn Frozen>,
-    /// Until when each database was flushed at that moment: a key that is asked for again has to be what it was.
-    flushed_until: Vec<u64>,
-    installed: Arc<Installed>,
+    snapshot: Arc<Snapshot>,
+    /// The tokens of these slots. The snapshot may have others too.
+    tokens: RangeInclusive<u64>,
     after: Option<Bytes>,
     _permit: OwnedSemaphorePermit,
 }
@@ -53,16 +53,18 @@ struct Export {
 ///
 /// # Errors
 /// `FAILED_PRECONDITION` if this node is another one than the one meant, or has other lists; `UNAVAILABLE` while it has an
-/// older ring, or a transaction is not decided; `RESOURCE_EXHAUSTED` for one export too many.
+/// older ring, or a transaction is not decided; `RESOURCE_EXHAUSTED` for one export too many; `NOT_FOUND` for a snapshot
+/// that is not retained.
 pub async fn export(
     puller: &Puller,
+    snapshots: &Snapshots,
     mut requests: impl Stream<Item = Result<ExportRequest, Status>> + Send + Unpin + 'static,
 ) -> Result<ReceiverStream<Result<PageReply, Status>>, Status> {
     let next = timeout(IDLE_MAX, requests.next()).await.ok().flatten();
     let first = next.unwrap_or_else(|| Err(Status::invalid_argument("nothing was asked for")))?;
     let slots = first.slots.clone().ok_or_else(|| Status::invalid_argument("no hash slots were named"))?;
     let until = Instant::now() + EXPORT_MAX;
-    let mut export = Export::begin(puller, &slots).await?;
+    let mut export = Export::begin(puller, snapshots, &slots).await?;
     let ((pages, replies), reader) = (mpsc::channel(1), puller.replica.reader().clone());
     tokio::spawn(async move {
         let mut request = first;
@@ -90,9 +92,8 @@ pub async fn export(
 }
 
 impl Export {
-    /// Holds every write that was acknowledged before, as far as this node has a part in it, and of each transaction all or
-    /// nothing.
-    async fn begin(puller: &Puller, slots: &SlotRange) -> Result<Self, Status> {
+    /// Reads the snapshot that the request names, or else takes one of its slots.
+    async fn begin(puller: &Puller, snapshots: &Snapshots, slots: &SlotRange) -> Result<Self, Status> {
         let Puller { ring, replica, limits, .. } = puller;
         let permit = limits.exports.clone().try_acquire_owned();
         let permit =
@@ -102,14 +103,18 @@ impl Export {
         let (Some(first), Some(last)) = (slot(slots.first), slot(slots.last)) else {
             return Err(Status::invalid_argument("there is no such hash slot"));
         };
-        check(&installed, first, last, slots.placement_epoch)?;
-        replica.wait_until_stored(first..=last, Instant::now() + CONCLUDE_MAX).await?;
-        let range = ScanRange::tokens(slot_tokens(first).0, slot_tokens(last).1);
-        let frozen = replica.engine().freeze(Space::Data, &range).map_err(unreadable)?;
-        // Had the lists changed before that moment, some of it might have been dropped already.
-        let installed = ring.load().unwrap_or(installed);
-        check(&installed, first, last, slots.placement_epoch)?;
-        Ok(Self { frozen, flushed_until: replica.flushed_until(), installed, after: None, _permit: permit })
+        let snapshot = match slots.snapshot {
+            Some(id) => snapshots.get(id)?,
+            None => {
+                check(&installed, first, last, slots.placement_epoch)?;
+                Arc::new(Snapshot::take(ring, replica, (first, last), Instant::now() + CONCLUDE_MAX).await?)
+            }
+        };
+        // Had the lists changed before the snapshot was taken, some of the data might have been dropped already.
+        check(&snapshot.installed, first, last, slots.placement_epoch)?;
+        let tokens = slot_tokens(first).0..=slot_tokens(last).1;
+        let after = tokens.start().checked_sub(1).map(|before| storage_key(Token(before), &[]));
+        Ok(Self { snapshot, tokens, after, _permit: permit })
     }
 
     fn answer(&mut self, request: &ExportRequest) -> Result<PageReply, EngineError> {
@@ -118,9 +123,9 @@ impl Export {
             self.add_next(&mut packer)?
         } else {
             for key in request.keys.iter().take(KEYS_MAX) {
-                let token = self.installed.view.token(key);
+                let token = self.snapshot.installed.view.token(key);
                 if let Some(object) =
-                    self.frozen.get(&storage_key(token, key))?.filter(|object| self.is_shown(key, object))
+                    self.snapshot.frozen.get(&storage_key(token, key))?.filter(|object| self.is_shown(key, object))
                 {
                     packer.push(key, &object);
                 }
@@ -128,12 +133,13 @@ impl Export {
             false
         };
         let (packed, checksum) = packer.finish();
-        Ok(PageReply { packed, checksum, more, epoch: self.installed.view.epoch() })
+        Ok(PageReply { packed, checksum, more, epoch: self.snapshot.installed.view.epoch() })
     }
 
     /// Whether an object is part of what clients see: a database that was flushed is empty, also in a backup.
     fn is_shown(&self, key: &[u8], object: &[u8]) -> bool {
-        let until = Hlc(self.flushed_until.get(usize::from(Database::of(key).number())).copied().unwrap_or(0));
+        let until =
+            Hlc(self.snapshot.flushed_until.get(usize::from(Database::of(key).number())).copied().unwrap_or(0));
         let newest = || Object::decode(Bytes::copy_from_slice(object)).ok()?.max_timestamp();
         until == Hlc::default() || newest().is_none_or(|newest| newest > until)
     }
@@ -141,12 +147,16 @@ impl Export {
     /// Adds the next items. Returns whether there are more.
     fn add_next(&mut self, packer: &mut Packer) -> Result<bool, EngineError> {
         let (mut last, mut more) = (Vec::new(), false);
-        self.frozen.visit(self.after.as_ref(), &mut |storage_key, object| {
+        self.snapshot.frozen.visit(self.after.as_ref(), &mut |storage_key, object| {
+            let Some((token, key)) = token_and_key(storage_key) else { return ControlFlow::Continue(()) };
+            if token.0 > *self.tokens.end() {
+                return ControlFlow::Break(());
+            }
             if packer.is_full() {
                 more = true;
                 return ControlFlow::Break(());
             }
-            if let Some((_, key)) = token_and_key(storage_key).filter(|(_, key)| self.is_shown(key, object)) {
+            if self.tokens.contains(&token.0) && self.is_shown(key, object) {
                 packer.push(key, object);
             }
             last.clear();
@@ -181,7 +191,7 @@ pub struct Exporting {
 }
 
 impl Exporting {
-    /// Has a member export some slots of one partition, and asks for the first page.
+    /// Has a member export some slots of one partition, from a snapshot or as they are now, and asks for the first page.
     ///
     /// # Errors
     /// [`CallError`]: see [`export`].
@@ -190,6 +200,7 @@ impl Exporting {
         view: &RingView,
         member: MemberIndex,
         slots: RangeInclusive<u16>,
+        snapshot: Option<u64>,
     ) -> Result<Self, CallError> {
         let (mut client, incarnation) = peers.client(member).await?;
         let range = SlotRange {
@@ -198,6 +209,7 @@ impl Exporting {
             first: (*slots.start()).into(),
             last: (*slots.end()).into(),
             placement_epoch: view.placement_epoch(Token(slot_tokens(*slots.start()).0)),
+            snapshot,
         };
         let (requests, asked) = mpsc::channel(2);
         let _ = requests.try_send(ExportRequest { slots: Some(range), bytes_max: ASKED_BYTES, keys: Vec::new() });

@@ -14,6 +14,7 @@ mod limiter;
 mod packed;
 mod page;
 mod pull;
+mod snapshot;
 mod span;
 mod unlisted;
 
@@ -26,5 +27,6 @@ pub use hinted::Delivery;
 pub(crate) use page::wait_until_stored;
 pub use page::{fetch_page, page};
 pub use pull::{PullError, Pulled, Puller};
+pub use snapshot::Snapshots;
 pub use unlisted::Unlisted;
 pub(crate) use unlisted::left;

@@ -1,0 +1,170 @@
+//! Snapshots of all data of this node, from which a backup reads one consistent cut. `annulus_backup` explains the protocol.
+
+use super::for_peers::addressed;
+use crate::peers::unreadable;
+use crate::replica::Replica;
+use crate::ring_state::{Installed, RingState};
+use crate::storage::{Frozen, ScanRange, Space};
+use annulus_proto::v1::snapshot_request::Step;
+use annulus_proto::v1::{SnapshotReply, SnapshotRequest};
+use dynamo::token::{SLOTS, slot_tokens};
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+use tokio::time::Instant;
+use tonic::Status;
+
+/// Maximum number of snapshots. Another one replaces the least recently used.
+const SNAPSHOTS_MAX: usize = 3;
+/// How long a snapshot is retained without use, for a backup that is resumed.
+const IDLE_MAX: Duration = Duration::from_secs(30 * 60);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// A snapshot retains replaced data on the disk. It is dropped once less than this fraction of the disk is free above the reserve, and
+/// less than this many bytes.
+const FREE_PART_MIN: u64 = 10;
+const FREE_BYTES_MIN: u64 = 2 << 30;
+
+/// Data of this node as it was at one moment.
+pub(super) struct Snapshot {
+    pub(super) frozen: Box<dyn Frozen>,
+    /// Until when each database was flushed at that moment.
+    pub(super) flushed_until: Vec<u64>,
+    /// The ring at that moment, or a later one.
+    pub(super) installed: Arc<Installed>,
+}
+
+/// The snapshots that this node retains for backups.
+pub struct Snapshots {
+    ring: Arc<RingState>,
+    replica: Arc<Replica>,
+    disk_reserve_bytes: u64,
+    retained: Mutex<BTreeMap<u64, Retained>>,
+}
+
+struct Retained {
+    snapshot: Arc<Snapshot>,
+    /// Whether it is known to have been taken within an unbroken pause. Only then may it be read.
+    is_confirmed: bool,
+    used_at: Instant,
+}
+
+impl Snapshot {
+    /// Has every write in the slots that was acknowledged before, as far as this node has a part in it, and of each batch all or nothing.
+    pub(super) async fn take(
+        ring: &RingState,
+        replica: &Replica,
+        (first, last): (u16, u16),
+        until: Instant,
+    ) -> Result<Self, Status> {
+        replica.wait_until_stored(first..=last, until).await?;
+        let range = ScanRange::tokens(slot_tokens(first).0, slot_tokens(last).1);
+        let frozen = replica.engine().freeze(Space::Data, &range).map_err(unreadable)?;
+        let installed = ring.load().ok_or_else(|| Status::unavailable("this node has no ring"))?;
+        Ok(Self { frozen, flushed_until: replica.flushed_until(), installed })
+    }
+}
+
+impl Snapshots {
+    /// None yet.
+    #[must_use]
+    pub fn new(ring: Arc<RingState>, replica: Arc<Replica>, disk_reserve_bytes: u64) -> Arc<Self> {
+        Arc::new(Self { ring, replica, disk_reserve_bytes, retained: Mutex::default() })
+    }
+
+    /// Executes one step of the protocol.
+    ///
+    /// # Errors
+    /// `ABORTED` if the pause is over or the ring has changed, `UNAVAILABLE` if a transaction is not decided within the pause,
+    /// `RESOURCE_EXHAUSTED` if the disk is nearly full, and `NOT_FOUND` for a snapshot that is not retained.
+    pub async fn answer(self: &Arc<Self>, request: &SnapshotRequest) -> Result<SnapshotReply, Status> {
+        let installed = addressed(&self.ring, &request.cluster, &request.incarnation, request.epoch).await?;
+        let (id, pauses) = (request.id, &self.replica.pauses);
+        match request.step() {
+            Step::Pause | Step::Take | Step::Confirm if installed.view.epoch() != request.epoch => {
+                pauses.end(id);
+                return Err(Status::aborted("the ring has changed"));
+            }
+            Step::Pause => self.pause(id).await?,
+            Step::Take => self.take(id).await?,
+            Step::Confirm => {
+                let mut retained = self.retained.lock();
+                let unbroken = pauses.end(id).then(|| retained.get_mut(&id)).flatten();
+                unbroken.ok_or_else(pause_is_over)?.is_confirmed = true;
+            }
+            Step::Renew => drop(self.get(id)?),
+            Step::Release => {
+                pauses.end(id);
+                self.retained.lock().remove(&id);
+            }
+            Step::Unspecified => return Err(Status::invalid_argument("unknown step of a snapshot")),
+        }
+        Ok(SnapshotReply {})
+    }
+
+    /// A confirmed snapshot. This counts as a use.
+    pub(super) fn get(&self, id: u64) -> Result<Arc<Snapshot>, Status> {
+        let mut all = self.retained.lock();
+        let retained = all.get_mut(&id).filter(|retained| retained.is_confirmed);
+        let retained = retained.ok_or_else(|| Status::not_found("this node does not have the snapshot"))?;
+        retained.used_at = Instant::now();
+        Ok(retained.snapshot.clone())
+    }
+
+    /// Returns once this node refuses new intents, and the outcome of those that it has accepted is decided.
+    async fn pause(&self, id: u64) -> Result<(), Status> {
+        if self.is_disk_short() {
+            return Err(Status::resource_exhausted("the disk is too full to retain a snapshot"));
+        }
+        let until = self.replica.pauses.start(id);
+        // An intent that is being accepted at this moment has to be waited for too.
+        self.replica.fence_writers();
+        Ok(self.replica.wait_until_stored(0..=SLOTS - 1, until).await?)
+    }
+
+    async fn take(self: &Arc<Self>, id: u64) -> Result<(), Status> {
+        let until = self.replica.pauses.until(id).ok_or_else(pause_is_over)?;
+        let snapshot = Arc::new(Snapshot::take(&self.ring, &self.replica, (0, SLOTS - 1), until).await?);
+        let mut all = self.retained.lock();
+        let oldest = all.iter().min_by_key(|(_, retained)| retained.used_at).map(|(id, _)| *id);
+        if let Some(oldest) = oldest.filter(|_| all.len() >= SNAPSHOTS_MAX) {
+            all.remove(&oldest);
+        }
+        all.insert(id, Retained { snapshot, is_confirmed: false, used_at: Instant::now() });
+        tokio::spawn(expire(Arc::downgrade(self), id));
+        Ok(())
+    }
+
+    fn is_disk_short(&self) -> bool {
+        self.replica.engine().disk().is_ok_and(|disk| {
+            disk.bytes_free.saturating_sub(self.disk_reserve_bytes)
+                < FREE_BYTES_MIN.min(disk.bytes_total / FREE_PART_MIN)
+        })
+    }
+
+    /// Drops a snapshot if it has expired. Returns whether it is still retained.
+    fn retain(&self, id: u64) -> bool {
+        let is_disk_short = self.is_disk_short();
+        let mut all = self.retained.lock();
+        let Some(retained) = all.get(&id) else { return false };
+        let why = match retained.is_confirmed {
+            _ if is_disk_short => "the disk is nearly full",
+            true if retained.used_at.elapsed() > IDLE_MAX => "it is no longer used",
+            false if self.replica.pauses.until(id).is_none() => "it was not confirmed",
+            _ => return true,
+        };
+        tracing::info!(why, "dropping the snapshot of a backup");
+        all.remove(&id);
+        false
+    }
+}
+
+async fn expire(snapshots: Weak<Snapshots>, id: u64) {
+    while snapshots.upgrade().is_some_and(|snapshots| snapshots.retain(id)) {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+    }
+}
+
+fn pause_is_over() -> Status {
+    Status::aborted("the pause for the snapshot is over")
+}
