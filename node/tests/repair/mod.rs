@@ -27,6 +27,7 @@ mod rollout;
 mod scans;
 mod sender;
 mod slow_disk;
+mod snapshots;
 mod stall;
 mod streams;
 mod transfers;

@@ -165,12 +165,15 @@ impl VirtualRing {
 
     /// The operator's connection, which is not part of the [`Network`].
     pub async fn control(&self, node: usize) -> ControlClient<Channel> {
+        ControlClient::new(self.channel(node).await)
+    }
+
+    /// Such a connection to the peer port, for any service.
+    pub async fn channel(&self, node: usize) -> Channel {
         let port = self.peer_ports[node].clone();
         let connector: Connector =
             Arc::new(move |_| Box::pin(std::future::ready(connect(&port).map(BoxedIo::new))));
-        ControlClient::new(
-            net::channel(&connector, &format!("peer:{node}"), Duration::from_secs(5)).await.unwrap(),
-        )
+        net::channel(&connector, &format!("peer:{node}"), Duration::from_secs(5)).await.unwrap()
     }
 
     fn resources(&self, node: usize, limits: &Limits) -> Resources {

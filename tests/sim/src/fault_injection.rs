@@ -20,6 +20,7 @@ impl Bug {
             ANSWERED => (8, &[3, 4, 5, 7]),
             LINEARIZABLE => (8, &[4, 5]),
             EARLIER_LEVEL => (16, &[15]),
+            ATOMIC => (16, &[0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14]),
             ALONE => (8, &[3]),
             WEIGHS => (16, &[7]),
             _ => (1, &[0]),
@@ -44,6 +45,7 @@ const SIBLINGS: &str = "siblings are exactly the concurrent writes";
 const DELETED: &str = "what is deleted stays deleted";
 const CHANGES: &str = "increments count once, adds stay";
 const TRANSACTIONS: &str = "a transaction takes place once, all of it, in one order";
+const ATOMIC: &str = "transactions over several slots are atomic";
 const ANSWERED: &str = "an answered write is not undone";
 const LINEARIZABLE: &str = "with one faulty node, a key is linearizable";
 const EARLIER_LEVEL: &str = "at data level 4, an answered write is not undone";
@@ -89,6 +91,15 @@ pub const BUGS: &[Bug] = &[
     bug("increments-added-up", CHANGES),
     bug("increment-sent-again", CHANGES),
     bug("transaction-without-quorum", TRANSACTIONS),
+    bug("always-waits", ATOMIC),
+    bug("lock-for-ever", ATOMIC),
+    bug("commit-early", ATOMIC),
+    bug("read-only-unconfirmed", ATOMIC),
+    bug("read-once", ATOMIC),
+    bug("lease-kept", ATOMIC),
+    bug("home-unfenced", ATOMIC),
+    bug("outcome-from-own-copy", ATOMIC),
+    bug("forgotten-early", ATOMIC),
     bug("clock-jump-accepted", CLOCKS),
     bug("fallbacks-for-live-replicas", LINEARIZABLE),
     bug("transactions-not-backdated", LINEARIZABLE),
@@ -98,10 +109,10 @@ pub const BUGS: &[Bug] = &[
     bug("flushed-value-changed", ANSWERED),
     bug("flush-not-passed-on", ANSWERED),
     bug("dated-after-reading", ANSWERED),
-    bug("taken-outlives-flush", ANSWERED),
+    bug("taken-outlives-flush", EARLIER_LEVEL),
     bug("moved-batch-forgotten", TRANSACTIONS),
-    bug("transfer-put-twice", ANSWERED),
-    bug("transfer-left-half-way", ANSWERED),
+    bug("transfer-put-twice", EARLIER_LEVEL),
+    bug("transfer-left-half-way", EARLIER_LEVEL),
     bug("readers-ignored", ALONE),
     bug("readers-ignored-by-batches", ALONE),
     bug("lease-not-awaited", ALONE),
