@@ -13,7 +13,7 @@ use crate::cluster::{Cluster, SnapshotStep};
 use crate::holders::Kept;
 use crate::reader::{LOOK_PAUSE, Reader, no_ring};
 use dynamo::preference::MemberIndex;
-use dynamo::ring::{LEVEL_SHARDS, RingView};
+use dynamo::ring::{LEVEL_ATOMIC, RingView};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use serde::{Deserialize, Serialize};
@@ -55,7 +55,7 @@ pub(crate) struct Snapshots {
 
 /// Whether the cluster has atomic transactions over several slots, and its backups need a cut.
 pub(crate) fn is_needed(cluster: &dyn Cluster) -> bool {
-    cluster.ring().is_some_and(|view| view.ring().level >= LEVEL_SHARDS)
+    cluster.ring().is_some_and(|view| view.ring().level >= LEVEL_ATOMIC)
 }
 
 /// Takes a cut. `None`: the nodes answer, but cannot take one, as with full disks.

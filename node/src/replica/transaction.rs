@@ -5,6 +5,7 @@
 //! like what comes from any other replica, but only once the batch is decided; until then its keys are not read here.
 
 use super::{Objects, RecordChange, Replica, ReplicaError, storage_key, token_and_key};
+use crate::fault_injection;
 use crate::storage::{EngineError, Purpose, ScanRange, Space, Submitted};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
@@ -170,6 +171,11 @@ impl Replica {
         let bytes = proposal.items.iter().chain(&proposal.before).map(bytes_of).sum();
         let purpose = self.purpose_of_proposal(&proposal)?;
         let accept = |record: &mut Record| {
+            // An intent that a later ballot proposes again cannot lead to a commit, and is needed to resolve others.
+            let is_new_intent = proposal.condition.is_some() && proposal.id.ballot == proposal.ballot;
+            if is_new_intent && self.pauses.any() && !fault_injection::is("cut-unpaused") {
+                return Err(ReplicaError::Undecided);
+            }
             for (key, hash) in keys {
                 if self.own_copy(key)?.hash != *hash {
                     return Ok((Vec::new(), Answer::Differs));

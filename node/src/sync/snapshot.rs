@@ -1,6 +1,7 @@
 //! Snapshots of all data of this node, from which a backup reads one consistent cut. `annulus_backup` explains the protocol.
 
 use super::for_peers::addressed;
+use crate::fault_injection;
 use crate::peers::unreadable;
 use crate::replica::Replica;
 use crate::ring_state::{Installed, RingState};
@@ -119,6 +120,9 @@ impl Snapshots {
         let until = self.replica.pauses.start(id);
         // An intent that is being accepted at this moment has to be waited for too.
         self.replica.fence_writers();
+        if fault_injection::is("cut-undrained") {
+            return Ok(());
+        }
         Ok(self.replica.wait_until_stored(0..=SLOTS - 1, until).await?)
     }
 

@@ -170,6 +170,10 @@ impl Participant<'_> {
         let mut wanted: BTreeMap<u16, Vec<Bytes>> = BTreeMap::new();
         keys.into_iter().for_each(|key| wanted.entry(slot(&key)).or_default().push(key));
         let new: Vec<u16> = wanted.keys().copied().filter(|slot| !self.slots.contains_key(slot)).collect();
+        // A backup is taking its snapshots, so replicas would refuse the intents.
+        if coordinator.parts.replica.pauses.any() && !fault_injection::is("cut-unpaused") {
+            return Err(Blocked::retry(wanted.into_keys()));
+        }
         // Checked first, so that an attempt that must retry delays no other.
         let taken = new.iter().copied().filter(|&slot| coordinator.slot(slot).lock.is_held_by_older(self.age));
         if taken.clone().next().is_some() {
