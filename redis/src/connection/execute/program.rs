@@ -73,6 +73,9 @@ pub(super) async fn run_commands(
         return Ok(false);
     }
     let mut keys = stored_keys(commands, watched).unwrap_or_default();
+    if !are_of_one_slot(&keys) && server.store.ring().is_none() {
+        return Err(RequestError::NoRing.into());
+    }
     let is_atomic = server.is_atomic_across_slots();
     match commands {
         // The wait queue of a blocked client is at the leader of its source.

@@ -51,12 +51,15 @@ pub(super) async fn exec(server: &Server, command: &mut Command) -> Result<Reply
             .ok_or(CommandError::Fixed("EXECABORT Transaction discarded because a watched key could not be read."))
     };
     let watched: Vec<Watched> = watched.lock().iter().map(state).collect::<Result<_, _>>()?;
+    let has_ring = server.store.ring().is_some();
     let mode = server.cross_slot_transactions();
     let is_executed = match stored_keys(commands, &watched) {
         Some(keys) if keys.is_empty() && mode != CrossSlotTransactions::Atomic => {
             slot_by_slot(server, commands, watched).await?
         }
         Some(keys) if !keys.is_empty() && are_of_one_slot(&keys) => in_one_step(server, commands, watched).await?,
+        // The ring decides whether the transaction is atomic, and could arrive between two of its commands.
+        _ if !has_ring => return Err(RequestError::NoRing.into()),
         _ if mode == CrossSlotTransactions::Refuse => return Err(CommandError::CrossSlot),
         Some(_) if !watched.is_empty() && server.is_atomic_across_slots() => {
             in_one_step(server, commands, watched).await?
