@@ -182,7 +182,7 @@ impl Peer {
 
     /// Whether it can be reached now. One that has had no reason to give a sign of life is given one.
     pub(crate) async fn answers(self: &Arc<Self>) -> bool {
-        if !self.is_up() || self.health.was_heard() {
+        if !self.is_up() || self.health.was_heard_within(SUSPECTED_AFTER) {
             return self.is_up();
         }
         matches!(tokio::time::timeout(SUSPECTED_AFTER, self.ping()).await, Ok(Ok(_)))

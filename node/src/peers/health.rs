@@ -98,9 +98,9 @@ impl PeerHealth {
         self.state.lock().0.owes_since().map(|since| self.began + since)
     }
 
-    /// Whether it has given a sign of life of late.
-    pub(super) fn was_heard(&self) -> bool {
-        self.state.lock().0.silent_for(self.began.elapsed()) < SUSPECTED_AFTER
+    /// Whether it has given a sign of life within this time.
+    pub(crate) fn was_heard_within(&self, time: Duration) -> bool {
+        self.state.lock().0.silent_for(self.began.elapsed()) < time
     }
 
     /// Whether it is not suspected now.
@@ -173,7 +173,7 @@ mod tests {
         quiet.begin(Idle::Quiet);
         beating.begin(Idle::Beating);
         sleep(Duration::from_secs(3)).await;
-        assert!(quiet.is_alive() && !quiet.was_heard());
+        assert!(quiet.is_alive() && !quiet.was_heard_within(SUSPECTED_AFTER));
         assert!(!beating.is_alive(), "one that always beats");
         quiet.asked(false);
         sleep(SUSPECTED_AFTER - Duration::from_millis(1)).await;

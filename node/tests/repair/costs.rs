@@ -123,6 +123,24 @@ async fn without_read_leases_every_read_queries_another_node() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_transaction_on_an_idle_slot_of_a_busy_leader_takes_one_round_trip() {
+    const LATENCY_MS: u64 = 20;
+    let mut cluster = VirtualRing::with(3, 16);
+    cluster.start().await;
+    let placement = cluster.view.placement(cluster.view.partition(cluster.view.token(b"key"))).unwrap();
+    let mut client = cluster.client(placement.preference[0].0.into()).await;
+    let _: u64 = ask(&mut client, "INCR key").await;
+    cluster.network.latency_ms.store(LATENCY_MS, Ordering::Relaxed);
+    sleep(Duration::from_secs(1)).await;
+    let () = ask(&mut client, "SET other 1").await;
+    sleep(Duration::from_millis(LATENCY_MS)).await;
+    let began = Instant::now();
+    assert_eq!(ask::<u64>(&mut client, "INCR key").await, 2);
+    assert_eq!(began.elapsed().as_millis() / u128::from(2 * LATENCY_MS), 1);
+    cluster.stop().await;
+}
+
 /// In both rings a node has about as many neighbours. What it sends in the larger one beyond that grows with the ring.
 #[tokio::test(start_paused = true)]
 #[ignore = "prints figures, and asserts nothing"]

@@ -1,7 +1,7 @@
 //! A batch of transactions, from reading their keys to having decided what they write.
 //!
 //! The leader runs them over its own copies of the keys. It reads the keys from a quorum first if other holders turn out to have other
-//! copies, after a pause, with other than three replicas, and while lists change. Keys of other slots are read by their leaders, under
+//! copies, after they were silent, with other than three replicas, and while lists change. Keys of other slots are read by their leaders, under
 //! locks (`home.rs`).
 
 use super::copies::Copies;
@@ -193,15 +193,19 @@ impl Coordinator {
             && leader.may_use_own_copies()
             && leader.replicas_above_quorum(batch.requests[0].transaction.replicas).is_none()
             && batch.requests.iter().all(|request| request.other_slots.is_empty());
+        let mut run = None;
         if may_use_own_copies {
-            match self.run_all(leader, batch, locks, ReadFrom::OwnCopies).await {
-                // Without a proposal, no holder would compare its copies.
-                Ok(run) if run.written.is_empty() => {}
-                Err(BallotError::Differs) => {}
-                ran => return ran,
-            }
+            run = match self.run_all(leader, batch, locks, ReadFrom::OwnCopies).await {
+                // Without a proposal, no other replica would compare its copies.
+                Ok(run) if run.written.is_empty() && !run.is_confirmed_by_quorum(leader).await? => None,
+                Err(BallotError::Differs) => None,
+                ran => Some(ran?),
+            };
         }
-        let run = self.run_all(leader, batch, locks, ReadFrom::Quorum).await?;
+        let run = match run {
+            Some(run) => run,
+            None => self.run_all(leader, batch, locks, ReadFrom::Quorum).await?,
+        };
         // Without intents, nothing else shows that all slots were still locked after the last read.
         if run.written.is_empty() && !locks.is_empty() && !fault_injection::is("read-only-unconfirmed") {
             let (home, others) = Box::pin(futures::future::join(leader.confirm(), locks.confirm())).await;
@@ -418,6 +422,15 @@ impl Run {
         };
         self.copies.add(objects);
         Ok(())
+    }
+
+    /// Whether a quorum has the same as this node of the keys that were read here.
+    async fn is_confirmed_by_quorum(&self, leader: &mut Leader<'_>) -> Result<bool, BallotError> {
+        let found = leader.read(self.own_hashes.iter().flatten().map(|(key, _)| key.clone()).collect()).await?;
+        let is_same = |(key, object): (Bytes, Object)| {
+            Some(&self.copies.replica.without_flushed(&key, object)) == self.copies.objects.lock().get(&key)
+        };
+        Ok(found.into_iter().all(is_same))
     }
 
     /// Adds a write of the home slot's commit record, and returns the condition that this write meets.

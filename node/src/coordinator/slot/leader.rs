@@ -10,6 +10,7 @@ use crate::coordinator::Coordinator;
 use crate::coordinator::attempt::BallotError;
 use crate::coordinator::replicate::Replication;
 use crate::fault_injection;
+use crate::peers::Peer;
 use crate::replica::ReplicaError;
 use bytes::Bytes;
 use dynamo::object::{Actor, Object};
@@ -18,12 +19,11 @@ use dynamo::transaction::{BallotNumber, BatchId, Condition, Item, Message, Propo
 use futures::FutureExt;
 use std::collections::BTreeSet;
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::Instant;
 
-/// How long after other holders have answered it a leader relies on being the only one. After a longer pause it reads first: had it
-/// proposed something by then, it could have been about something that others have changed. No more than that hangs on the time: others
-/// refuse whatever they have promised to a higher ballot.
+/// A leader proposes without reading first only if it has heard from another replica this recently. Safety does not depend on it. But a leader
+/// that is cut off can then fail a batch before it is proposed, so that its clients know that nothing was written.
 const OWN_COPIES_FOR: Duration = Duration::from_millis(200);
 
 /// What a leader keeps between two batches.
@@ -31,8 +31,6 @@ const OWN_COPIES_FOR: Duration = Duration::from_millis(200);
 pub(super) struct Leadership {
     /// Its ballot. `None`: it has to take over.
     pub(super) proposer: Option<Box<Proposer>>,
-    /// When a quorum last answered in it.
-    answered_at: Option<Instant>,
     /// Number of failed commits when the ballot began. A later failure may have taken back what it relies on.
     failed_commits: u64,
     /// The highest ballot heard of.
@@ -139,13 +137,12 @@ impl<'a> Leader<'a> {
             }
             _ => return Err(unexpected_step()),
         }
-        leader.leadership.answered_at = Some(Instant::now());
         Ok((leader, None))
     }
 
     /// Keeps the ballot for the next batch.
     pub(super) fn keep_ballot(self) {
-        (self.leadership.proposer, self.leadership.answered_at) = (Some(self.proposer), Some(Instant::now()));
+        self.leadership.proposer = Some(self.proposer);
     }
 
     pub(super) fn ballot(&self) -> BallotNumber {
@@ -160,9 +157,10 @@ impl<'a> Leader<'a> {
     /// Whether a batch may be computed from what this node has. Nodes of level 1 cannot answer such proposals.
     pub(super) fn may_use_own_copies(&self) -> bool {
         let is_understood = self.placement.installed.view.ring().level > LEVEL_FIRST;
-        let is_recent =
-            self.leadership.answered_at.is_some_and(|answered_at| answered_at.elapsed() < OWN_COPIES_FOR);
-        is_understood && is_recent && self.proposer.lists().allows_own_copies()
+        let (lists, peers) = (self.proposer.lists(), &self.coordinator.parts.peers);
+        let is_recent = |peer: Arc<Peer>| peer.is_up() && peer.health().was_heard_within(OWN_COPIES_FOR);
+        let mut others = lists.reading.0.iter().filter_map(|&member| peers.by_index(member));
+        is_understood && lists.allows_own_copies() && others.any(is_recent)
     }
 
     /// How many replicas must have a batch, if so many are wanted and no batch has to be at as many in any case.
