@@ -8,11 +8,13 @@ use annulus_proto::uuid_bytes;
 use annulus_proto::v1::{CollectRequest, DeadObject, SignedRing, collect_request::Stage};
 use annulus_redis::collections::PageKey;
 use annulus_redis::database::Database;
+use annulus_redis::store::commit_record;
 use bytes::Bytes;
-use dynamo::object::Object;
+use dynamo::object::{Actor, Context, Object};
 use dynamo::preference::MemberIndex;
 use dynamo::ring::to_json;
 use dynamo::token::slot;
+use dynamo::transaction::{BallotNumber, BatchId, Condition, Message, Proposal};
 use futures::FutureExt;
 use uuid::Uuid;
 
@@ -27,12 +29,16 @@ async fn are_kept_for(undecided: &[&'static str]) -> bool {
     holder.accept_object(&[key], 9, object(undecided)).await;
     let notes = Object::decode(here).unwrap().needless_notes(|_| false, 256);
     assert_eq!(notes.iter().len(), 2);
+    refuses_notes(&holder, key.into(), &notes).await
+}
+
+async fn refuses_notes(holder: &Holder, key: Bytes, notes: &Context) -> bool {
     let request = CollectRequest {
         cluster: uuid_bytes(Uuid::nil()),
         incarnation: uuid_bytes(Uuid::from_u128(1)),
         epoch: holder.view.epoch(),
         stage: Stage::Confirm.into(),
-        objects: vec![DeadObject { key: key.into(), hash: 0, notes: Some(notes.encode()) }],
+        objects: vec![DeadObject { key, hash: 0, notes: Some(notes.encode()) }],
     };
     holder.parts.collector.answer(&request).await.unwrap().refused.contains(&0)
 }
@@ -42,6 +48,32 @@ async fn are_kept_for(undecided: &[&'static str]) -> bool {
 async fn a_batch_that_has_replaced_the_same_writes_keeps_no_notes() {
     assert!(!are_kept_for(&["1", "2", "3", "4"]).await);
     assert!(are_kept_for(&["1"]).await, "it would bring the first value back");
+}
+
+/// Without the note of the ballot in the commit record, a committed transaction would appear aborted.
+#[tokio::test]
+async fn notes_of_a_commit_record_are_kept_while_an_intent_names_their_ballot() {
+    let holder = Holder::start(net::tcp_connector()).await;
+    let (key, here) = (commit_record(7), object(&["1", "2", "3"]));
+    let stored = holder.parts.replica.merge(holder.view.token(&key), &key, here.clone(), holder.view.epoch());
+    stored.await.unwrap().unwrap().await.unwrap();
+    let notes = Object::decode(here).unwrap().needless_notes(|_| false, 256);
+    let (noted, counter) = notes.iter().next().unwrap();
+    for (number, actor, is_kept) in [(1, Actor::of_transactions(99, 99), false), (2, noted, true)] {
+        let ballot = BallotNumber { counter: 1, actor: Actor::of_transactions(9, 9) };
+        let intent = Proposal {
+            ballot,
+            number,
+            placement_epoch: holder.view.epoch(),
+            id: BatchId { ballot, number },
+            items: Vec::new(),
+            previous: None,
+            before: Vec::new(),
+            condition: Some(Condition { home: 7, ballot: BallotNumber { counter: 1, actor }, counter }),
+        };
+        holder.parts.replica.answer(8, Message::Accept(intent), holder.view.epoch()).await.unwrap();
+        assert_eq!(refuses_notes(&holder, key.clone(), &notes).await, is_kept);
+    }
 }
 
 /// Whether a holder finds what others have begun to move to another hash slot, if this member leads that.
