@@ -357,7 +357,7 @@ impl Coordinator {
         });
         let dating = DatingFields { after, until, timestamp, is_final }.into();
         let transaction = Transaction { dating, standing, ..Transaction::new(body, wanted(replicas)) };
-        match self.in_time(self.transact_as_leader(installed, keys, transaction)).await {
+        match self.transact_as_leader(installed, keys, transaction).await {
             Ok(outcome) => {
                 let Hlc(now) = self.parts.replica.now();
                 Ok(reply::Result::Coordinated(Coordinated { outcome, now, ..Coordinated::default() }))

@@ -10,13 +10,14 @@ use bytes::Bytes;
 use dynamo::dating::Dating;
 use dynamo::hlc::Hlc;
 use dynamo::preference::MemberIndex;
+use std::time::Duration;
 
 impl Coordinator {
     /// Asks some members in turn, those that can be reached first. One that was lost only just now is waited for.
     ///
     /// A member that fails after it was sent the request may have executed it, or may do so later. So the next is asked only if the request
     /// is `repeatable`: a plain write, which its timestamp keeps from taking effect twice. `None`: no member has answered. Boxed, so that
-    /// a request which is not forwarded is no larger for it.
+    /// a request which is not forwarded is no larger for it. `timeout` applies to a request that is not repeatable.
     pub(super) async fn forward(
         &self,
         installed: &Installed,
@@ -24,10 +25,11 @@ impl Coordinator {
         key: &Bytes,
         request: &Operation,
         repeatable: Option<&Timestamps>,
+        timeout: Duration,
     ) -> Result<Option<Box<Coordinated>>, AttemptError> {
         let (limits, placement_epoch) =
             (&self.parts.limits, installed.view.placement_epoch(installed.view.token(key)));
-        let limit = if repeatable.is_some() { forward_timeout(limits) } else { limits.request_timeout };
+        let limit = if repeatable.is_some() { forward_timeout(limits) } else { timeout };
         let (mut last, mut may_be_done) = (None, false);
         let peers = members.iter().filter_map(|&member| self.parts.peers.by_index(member));
         let (mut peers, lost): (Vec<_>, Vec<_>) = peers.partition(|peer| peer.is_up());

@@ -80,7 +80,10 @@ impl Coordinator {
                 write.causality == Causality::Overwrite || fault_injection::is("context-write-sent-again");
             let repeatable = is_repeatable.then_some(timestamps);
             // Boxed, so that a write which is coordinated here is no larger for it.
-            match Box::pin(self.in_time(self.forward(&installed, &holders, key, &message, repeatable))).await? {
+            let timeout = self.parts.limits.request_timeout;
+            match Box::pin(self.in_time(self.forward(&installed, &holders, key, &message, repeatable, timeout)))
+                .await?
+            {
                 Some(done) => {
                     let (timestamp, context) = (Hlc(done.timestamp), Context::decode_of_node(&done.context));
                     // Else a clock that is behind here would have holders refuse the next write.

@@ -29,7 +29,7 @@ pub use undecided::recover_pending_transactions;
 use super::attempt::AttemptError;
 use super::forward::unreachable;
 use super::timestamps::{DatingFields, Timestamps};
-use super::{Consistency, Coordinator, RequestError};
+use super::{Consistency, Coordinator, NodeParts, RequestError};
 use crate::fault_injection;
 use crate::replica::{ReplicaError, Standing, slot_token};
 use crate::ring_state::Installed;
@@ -40,6 +40,7 @@ use bytes::Bytes;
 use dynamo::dating::Dating;
 use dynamo::object::Change;
 use dynamo::preference::MemberIndex;
+use dynamo::ring::LEVEL_ATOMIC;
 use dynamo::token::{SLOTS, slot};
 use outcome::Outcomes;
 use participant::Participants;
@@ -51,6 +52,8 @@ use tokio::time::timeout;
 
 /// Maximum number of keys of a transaction.
 const KEYS_MAX: usize = 100_000;
+/// What each other slot adds to the request timeout of a transaction.
+const TIME_PER_SLOT: Duration = Duration::from_millis(2);
 /// The longest first pause of a leader that another one has overtaken. It doubles with each further time.
 const BACKOFF: Duration = Duration::from_millis(8);
 const BACKOFF_DOUBLINGS_MAX: u32 = 5;
@@ -135,7 +138,7 @@ impl Coordinator {
         transaction: Transaction,
     ) -> Result<Bytes, RequestError> {
         self.check_transaction(&keys)?;
-        let limit = self.parts.limits.request_timeout;
+        let limit = transaction.timeout_max(&self.parts);
         let attempts = self.retry_on_new_ring(|| self.try_transaction(&keys, &transaction, None));
         timeout(limit, attempts).await.unwrap_or_else(|_| Err(uncertain(RequestError::TimedOut(limit))))
     }
@@ -163,8 +166,19 @@ impl Coordinator {
         }
         let again = Timestamps::received(Dating::default());
         let repeatable = repeatable.or(fault_injection::is("increment-sent-again").then_some(&again));
-        let done =
-            self.forward(&installed, &[leader], &keys[0], &transaction.to_message(keys), repeatable).await?;
+        self.forward_transaction(&installed, leader, keys, transaction, repeatable).await
+    }
+
+    async fn forward_transaction(
+        &self,
+        installed: &Installed,
+        leader: MemberIndex,
+        keys: &[Bytes],
+        transaction: &Transaction,
+        repeatable: Option<&Timestamps>,
+    ) -> Result<Bytes, AttemptError> {
+        let (request, limit) = (transaction.to_message(keys), transaction.timeout_max(&self.parts));
+        let done = self.forward(installed, &[leader], &keys[0], &request, repeatable, limit).await?;
         // If it was lost before it was sent the request, another holder leads.
         done.map(|done| done.outcome).ok_or(AttemptError::Retry)
     }
@@ -214,8 +228,7 @@ impl Coordinator {
         transaction: Transaction,
     ) -> Result<Bytes, AttemptError> {
         if let Some(next) = self.stand_in(installed, slot(&keys[0])) {
-            let done = self.forward(installed, &[next], &keys[0], &transaction.to_message(&keys), None).await?;
-            return done.map(|done| done.outcome).ok_or(AttemptError::Retry);
+            return self.forward_transaction(installed, next, &keys, &transaction, None).await;
         }
         self.transact_here(keys, transaction).await
     }
@@ -232,6 +245,13 @@ impl Transaction {
 
     pub(super) fn change(change: Change, options: Consistency) -> Self {
         Self::new(Body::Change(Box::new(change)), options.write)
+    }
+
+    /// How long any node waits for the result. The leader times a transaction out sooner, unless it needs many slots.
+    pub(super) fn timeout_max(&self, parts: &NodeParts) -> Duration {
+        let is_atomic = parts.ring.look(|installed| installed.view.ring().level >= LEVEL_ATOMIC) == Some(true);
+        let slots = if is_atomic && matches!(self.body, Body::Program(_)) { SLOTS.into() } else { 0 };
+        parts.limits.request_timeout + time_for(slots)
     }
 
     fn to_message(&self, keys: &[Bytes]) -> Operation {
@@ -259,6 +279,11 @@ impl Transaction {
             is_final,
         })
     }
+}
+
+/// How much longer than the request timeout a transaction may take that needs this many other slots.
+fn time_for(slots: usize) -> Duration {
+    TIME_PER_SLOT * u32::try_from(slots).unwrap_or(SLOTS.into())
 }
 
 /// Gives way to another leader, for longer the more often it has been faster.

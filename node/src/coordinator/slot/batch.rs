@@ -274,7 +274,7 @@ impl Coordinator {
             };
             let mut more = match ran {
                 Ran::Done { reply, writes } => return Ok(run.write(writes).map(|()| reply).map_err(Into::into)),
-                Ran::NeedsKeys(_) if Instant::now() >= until => {
+                Ran::NeedsKeys(_) if Instant::now() >= until.max(locks.deadline()) => {
                     let why = String::from("the script needs ever more keys");
                     return Ok(Err(RequestError::Invalid(why).into()));
                 }

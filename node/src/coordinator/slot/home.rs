@@ -4,7 +4,8 @@
 //! intent, and reports the outcome. All slots that one node leads share a request.
 
 use super::lock::Age;
-use super::queue::QueuedTransaction;
+use super::queue::{OTHER_SLOTS_MAX, QueuedTransaction};
+use super::time_for;
 use crate::coordinator::Coordinator;
 use crate::coordinator::attempt::Blocked;
 use crate::coordinator::forward::from_failure;
@@ -27,11 +28,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
-/// How long the first attempt waits for locks, and so delays the home slot. It doubles with each retry.
+/// How long the first attempt waits for locks, and so delays the home slot. It doubles with each retry, and each slot [adds](time_for) to it.
 const LOCK_TIMEOUT: Duration = Duration::from_millis(100);
 const LOCK_TIMEOUT_DOUBLINGS_MAX: u32 = 5;
-/// Added to that for each slot of a request.
-const LOCK_TIMEOUT_PER_SLOT: Duration = Duration::from_millis(1);
 
 /// The other slots of one attempt. Dropping it releases them.
 pub(super) struct Locks<'a> {
@@ -82,6 +81,11 @@ impl<'a> Locks<'a> {
         self.age.home
     }
 
+    /// When the attempt is aborted, unless it has prepared all slots.
+    pub(super) fn deadline(&self) -> Instant {
+        self.deadline + time_for(self.len())
+    }
+
     /// The number of other slots.
     pub(super) fn len(&self) -> usize {
         self.leaders.len()
@@ -102,6 +106,9 @@ impl<'a> Locks<'a> {
             }
         }
         self.coordinator.slot(self.age.home).lock.set_age(Some(self.age));
+        if self.len() > OTHER_SLOTS_MAX {
+            self.coordinator.extend_timeouts(self.age.home, self.deadline());
+        }
         let (mut locked, mut bytes_left) = (Locked::default(), HELD_BYTES_MAX.saturating_sub(self.read_bytes));
         // Each slot gets a share, which bounds the memory for replies. A larger one reports its size, and is asked again.
         let mut slot_bytes_max = bytes_left / wanted.len().max(1);
@@ -156,16 +163,16 @@ impl<'a> Locks<'a> {
             });
             request.keys.extend_from_slice(keys);
         }
-        let timeout = self.lock_timeout + LOCK_TIMEOUT_PER_SLOT * u32::try_from(wanted.len()).unwrap_or(u32::MAX);
+        let timeout = self.lock_timeout + time_for(self.len());
         let steps = requests.into_iter().map(|(leader, lock)| (leader, Step::Lock(lock))).collect();
-        self.ask_all(steps, self.deadline.min(Instant::now() + timeout)).await
+        self.ask_all(steps, self.deadline().min(Instant::now() + timeout)).await
     }
 
     /// Has each slot confirm with a quorum that its ballot is still in force. Then all reads show one moment.
     pub(super) async fn confirm(&mut self) -> Result<(), Blocked> {
         self.coordinator.slot(self.age.home).lock.set_age(None);
         let steps = self.participants.iter().map(|&member| (member, Step::Confirm(Confirm {}))).collect();
-        self.ask_all(steps, self.deadline).await.map(drop)
+        self.ask_all(steps, self.deadline()).await.map(drop)
     }
 
     /// Has each slot prepare an intent with its items, or an empty one. Unless the attempt then commits, the caller must give up the ballot
@@ -188,7 +195,7 @@ impl<'a> Locks<'a> {
         if fault_injection::is("commit-early") {
             steps.split_off(1).into_iter().for_each(|(member, step)| self.send(member, step));
         }
-        self.ask_all(steps, self.deadline).await.map(drop)
+        self.ask_all(steps, self.deadline()).await.map(drop)
     }
 
     /// Ends the attempt. After a commit it waits briefly until participants have applied their parts, so that `DBSIZE` counts them. Reads do

@@ -3,7 +3,7 @@
 use super::batch::{Batch, Reply, SHARED_BYTES_MAX};
 use super::home::Locks;
 use super::lock::SlotLock;
-use super::{Transaction, pause_after, unavailable, uncertain};
+use super::{Transaction, pause_after, time_for, unavailable, uncertain};
 use crate::coordinator::attempt::{AttemptError, BallotError, Blocked, RETRY_PAUSE};
 use crate::coordinator::{Coordinator, RequestError};
 use crate::fault_injection;
@@ -13,6 +13,7 @@ use bytes::Bytes;
 use dynamo::token::slot;
 use parking_lot::Mutex;
 use std::collections::{BTreeSet, HashSet, VecDeque};
+use std::pin::pin;
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -41,6 +42,8 @@ struct Queue {
     waiting: VecDeque<QueuedTransaction>,
     /// Whether a task waits for the lock to take the next batch. There is one at most, so that lock requests do not starve.
     is_scheduled: bool,
+    /// Until when a transaction over many slots may run. No transaction of this slot times out before.
+    busy_until: Option<Instant>,
 }
 
 /// A transaction that waits for its result.
@@ -53,7 +56,7 @@ pub(super) struct QueuedTransaction {
     pub(super) other_slots: BTreeSet<u16>,
     /// When it arrived, in milliseconds since 1970.
     pub(super) since_ms: u64,
-    /// When it stops waiting for other slots, early enough to report that nothing was written.
+    /// When it stops waiting for other slots, early enough to report that nothing was written. Each slot [adds](time_for) to it.
     pub(super) deadline: Instant,
     /// How often it was blocked by another slot.
     pub(super) retries: u32,
@@ -102,9 +105,27 @@ impl Coordinator {
     /// Queues a transaction for the next batch of its home slot, that of the first key, and waits for its reply.
     pub(super) async fn transact_here(
         &self,
-        mut keys: Vec<Bytes>,
+        keys: Vec<Bytes>,
         transaction: Transaction,
     ) -> Result<Bytes, AttemptError> {
+        let (limit, home) = (self.parts.limits.request_timeout, slot(&keys[0]));
+        let (mut reply, mut until) = (pin!(self.enqueue(keys, transaction)), Instant::now() + limit);
+        loop {
+            if let Ok(reply) = timeout_at(until, &mut reply).await {
+                return reply;
+            }
+            let later = self.slot(home).queue.lock().busy_until.filter(|busy_until| *busy_until > until);
+            until = later.ok_or_else(|| uncertain(RequestError::TimedOut(limit)))?;
+        }
+    }
+
+    /// Keeps the transactions of a slot waiting for an attempt over many slots, which ends by this deadline.
+    pub(super) fn extend_timeouts(&self, slot: u16, deadline: Instant) {
+        let mut queue = self.slot(slot).queue.lock();
+        queue.busy_until = queue.busy_until.max(Some(deadline + self.parts.limits.request_timeout / 10));
+    }
+
+    async fn enqueue(&self, mut keys: Vec<Bytes>, transaction: Transaction) -> Result<Bytes, AttemptError> {
         let (replica, home) = (&self.parts.replica, slot(&keys[0]));
         let deadline = Instant::now() + self.parts.limits.request_timeout * 9 / 10;
         keys.sort_unstable();
@@ -258,7 +279,8 @@ impl Coordinator {
         }
         let backoff = blocked.iter().map(QueuedTransaction::backoff).min().unwrap_or_default();
         let retry_at = Instant::now() + backoff;
-        let (mut retried, late): (Vec<_>, Vec<_>) = blocked.into_iter().partition(|one| retry_at < one.deadline);
+        let (mut retried, late): (Vec<_>, Vec<_>) =
+            blocked.into_iter().partition(|one| retry_at < one.deadline + time_for(one.other_slots.len()));
         let timed_out = RequestError::Overloaded("the hash slots of the transaction could not be locked in time");
         late.into_iter().for_each(|request| request.reply(Err(timed_out.clone().into())));
         retried.iter_mut().for_each(|request| request.retries += 1);
