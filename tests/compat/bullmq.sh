@@ -31,7 +31,7 @@ work=$(mktemp -d)
 "$ANNULUS_NODE" dev --nodes 3 --resp-port 6379 --dir "$work/ring" >"$work/ring.log" 2>&1 &
 ring=$!
 trap 'kill "$ring" 2>/dev/null || true; wait "$ring" || true; rm -rf "$work"' EXIT
-until grep -q '^ready' "$work/ring.log"; do
+until grep -qs '^ready' "$work/ring.log"; do
   kill -0 "$ring" 2>/dev/null || { cat "$work/ring.log" >&2; exit 1; }
   sleep 0.1
 done
