@@ -45,6 +45,7 @@ run() {
 }
 run '{bull}' tagged "$@"
 run bull default "$@"
+# shellcheck disable=SC2016 # The template strings are JavaScript's.
 node -e 'const passed = (name) => {
     const report = require(`./${name}.json`);
     console.log(`bullmq, ${name} prefix: ${report.numPassedTests} passed, ${report.numFailedTests} failed; see ${process.cwd()}/${name}.log`);
