@@ -222,16 +222,17 @@ async fn a_transaction_reads_up_to_its_limit_however_the_bytes_are_spread_over_s
     assert_eq!(client.incr(0, 1).await, Ok(1), "the locks are released");
 }
 
+/// Not a script: its time limits are in real time, so the result would depend on the speed of the CPU.
 #[tokio::test(start_paused = true)]
-async fn a_script_over_thousands_of_slots_may_take_longer_than_the_request_timeout() {
+async fn a_transaction_over_thousands_of_slots_may_take_longer_than_the_request_timeout() {
     let ring = started().await;
-    ring.network.latency_ms.store(170, Relaxed);
-    let script = "for key = 1, 3000 do redis.call('INCR', key) end";
+    ring.network.latency_ms.store(200, Relaxed);
+    let items: Vec<(u32, u32)> = (1..=5000).map(|key| (key, 1)).collect();
     let (mut client, began) = (ring.client(4).await, Instant::now());
-    cmd("EVAL").arg(script).arg(1).arg(led_by(&ring, 0)).exec_async(&mut client).await.unwrap();
+    assert_eq!(cmd("MSETNX").arg(led_by(&ring, 0)).arg(1).arg(items).query_async(&mut client).await, Ok(true));
     assert!(began.elapsed() > ring.limits.request_timeout, "it took only {:?}", began.elapsed());
     ring.network.latency_ms.store(0, Relaxed);
-    assert_eq!(counters(&ring, 2, &["1", "1500", "3000"].map(String::from)).await, [1; 3]);
+    assert_eq!(counters(&ring, 2, &["1", "2500", "5000"].map(String::from)).await, [1; 3]);
 }
 
 async fn fill_disks(ring: &VirtualRing, nodes: &[usize]) {
