@@ -129,7 +129,7 @@ fn open(release: &str) -> anyhow::Result<()> {
     if !under_way.is_empty() {
         let logs = (0..NODES).map(|node| std::fs::read_to_string(place.path().join(format!("node-{node}.log"))));
         let logs = logs.collect::<Result<String, _>>()?;
-        ensure!(logs.contains("deciding what was left undecided"), "no transaction was under way");
+        ensure!(logs.contains("recovering an undecided batch"), "no transaction was under way");
     }
     commands::check(&ring, &folder.join(COMMANDS))?;
     ring.stop()
