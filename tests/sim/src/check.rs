@@ -39,11 +39,20 @@ pub fn answered(shared: &Shared, op: &Op) {
 fn durable_when_acknowledged(shared: &Shared, op: &Op) {
     let w = usize::from(shared.scenario.quorums.w);
     let lost = shared.disks_lost.load(Ordering::Relaxed).saturating_sub(op.disks_lost) as usize;
-    let Some(copies) = copies_of(shared, op, &shared.seen_by_disks(&op.key)) else { return };
-    if copies + lost < w {
-        let what = format!("{} is acknowledged and on {copies} disks, not on {w}", describe(op));
-        shared.find("durable-when-acknowledged", what);
+    let disks = shared.seen_by_disks(&op.key);
+    let Some(copies) = copies_of(shared, op, &disks).filter(|copies| copies + lost < w) else { return };
+    // A repeated overwrite is not stored again if a concurrent write has superseded it. Then that write must be durable.
+    if op.kind == Kind::Overwrite && has_concurrent_write(op, shared.history.lock().iter()) {
+        let is_durable = |&dot: &Dot| {
+            disks.iter().filter(|contexts| contexts.iter().any(|seen| seen.covers(dot))).count() + lost >= w
+        };
+        let later = shared.oracle.lock().later_than(op).find(is_durable);
+        if let Some(later) = later {
+            return shared.oracle.lock().supersede(op.id, later);
+        }
     }
+    let what = format!("{} is acknowledged and on {copies} disks, not on {w}", describe(op));
+    shared.find("durable-when-acknowledged", what);
 }
 
 /// An acknowledged write stays on as many disks as it was acknowledged for, save for disks that were destroyed since.
@@ -129,7 +138,7 @@ fn copies_of(shared: &Shared, op: &Op, disks: &[Vec<Context>]) -> Option<usize> 
             .then(|| count(&|seen| given.iter().all(|(actor, counter)| seen.get(actor) >= counter)));
     }
     let dots = shared.oracle.lock().dots_of(op.id).to_vec();
-    if dots.is_empty() && may_be_replaced_in_queue(op, shared.history.lock().iter()) {
+    if dots.is_empty() && has_concurrent_write(op, shared.history.lock().iter()) {
         return None;
     }
     if dots.iter().any(|dot| shared.oracle.lock().is_collected(&op.key, *dot)) {
@@ -138,8 +147,8 @@ fn copies_of(shared: &Shared, op: &Op, disks: &[Vec<Context>]) -> Option<usize> 
     Some(count(&|seen| dots.iter().any(|dot| seen.covers(*dot))))
 }
 
-/// Whether one of these may have taken the place of a write before any disk was given that. Only what replaced it was stored then.
-fn may_be_replaced_in_queue<'a>(op: &Op, mut all: impl Iterator<Item = &'a Op>) -> bool {
+/// Whether one of these writes is concurrent with `op`. It may have replaced `op` before any disk had stored that.
+fn has_concurrent_write<'a>(op: &Op, mut all: impl Iterator<Item = &'a Op>) -> bool {
     all.any(|other| {
         let begun_in_time = op.ended.is_none_or(|ended| other.began <= ended);
         let ended_in_time = other.ended.is_none_or(|ended| ended >= op.began);
@@ -280,7 +289,7 @@ fn exactly_the_siblings(shared: &Shared, ops: &[&Op], object: &Object) {
     let there: BTreeSet<Dot> = object.siblings().map(|(dot, _)| dot).collect();
     for op in ops.iter().filter(|op| op.acknowledged() && op.is_put()) {
         let dots = oracle.dots_of(op.id);
-        if dots.is_empty() && may_be_replaced_in_queue(op, ops.iter().copied()) {
+        if dots.is_empty() && has_concurrent_write(op, ops.iter().copied()) {
             continue;
         }
         if !dots.iter().any(|dot| there.contains(dot) || oracle.is_replaced(*dot, ops)) {

@@ -161,7 +161,20 @@ impl Oracle {
         self.events.insert((key, dot), Event { value: value.clone(), op, at_birth: None });
     }
 
-    /// Dots under which a client's write was stored. More than one when a second coordinator was asked.
+    /// The events of a write's key that have a later timestamp than each event of the write.
+    pub fn later_than<'a>(&'a self, op: &'a Op) -> impl Iterator<Item = Dot> + 'a {
+        let timestamp = |dot: &Dot| self.events.get(&(op.key.clone(), *dot)).map(|event| event.value.timestamp);
+        let own = self.dots_of(op.id).iter().filter_map(timestamp).max();
+        let all = self.by_key.get(&op.key).into_iter().flatten().copied();
+        all.filter(move |dot| own.is_some() && timestamp(dot) > own)
+    }
+
+    /// Records that a write was acknowledged because a later event had superseded it. From now on that event counts as a copy of it.
+    pub fn supersede(&mut self, op: OpId, later: Dot) {
+        self.by_op.entry(op).or_default().push(later);
+    }
+
+    /// Dots under which a client's write was stored. More than one when a second coordinator was asked, or the write was superseded.
     #[must_use]
     pub fn dots_of(&self, op: OpId) -> &[Dot] {
         self.by_op.get(&op).map_or(&[], Vec::as_slice)

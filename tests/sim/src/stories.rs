@@ -59,6 +59,8 @@ pub enum Story {
     WriteLostByCoordinator,
     /// A client writes with a context from before its key was deleted and collected.
     OldContext,
+    /// A forwarded write reaches one disk, and is repeated at a replica that has a later write.
+    SupersededWrite,
 }
 
 impl Story {
@@ -67,7 +69,11 @@ impl Story {
     pub fn scenario(self, seed: u64) -> Scenario {
         Scenario {
             story: Some(self),
-            nodes: if matches!(self, Self::StrayCopies | Self::ReturningVolume) { 4 } else { 3 },
+            nodes: if matches!(self, Self::StrayCopies | Self::ReturningVolume | Self::SupersededWrite) {
+                4
+            } else {
+                3
+            },
             quorums: Quorums { sloppy: false, ..Quorums::default() },
             level: None,
             tick: Duration::from_millis(5),
@@ -105,6 +111,7 @@ impl Story {
             Self::ReturningVolume => stage.returning_volume().await,
             Self::WriteLostByCoordinator => stage.write_lost_by_coordinator().await,
             Self::OldContext => stage.old_context().await,
+            Self::SupersededWrite => stage.superseded_write().await,
         }?;
         stage.lift(NETWORK_PARTITION);
         stage.lift(OPERATOR_HELD);
@@ -229,6 +236,24 @@ impl Stage {
         self.write(B, Kind::Put, &key, Some(old)).await?;
         sleep(WORK_TIME).await;
         self.write(A, Kind::Overwrite, &key, None).await
+    }
+
+    async fn superseded_write(&mut self) -> Result<()> {
+        let key = key(0);
+        let list: Vec<usize> = check::copies_of_holders(&self.shared, &key).iter().map(|copy| copy.0).collect();
+        let forwarder = [A, B, C, D].into_iter().find(|slot| !list.contains(slot)).context("all are replicas")?;
+        self.partition(&list[..1], &list[1..]);
+        let mut client = Client::new(&self.shared, 1);
+        let overtake = async {
+            self.until("the coordinator has the write", || self.objects_at(list[0]) > 0).await?;
+            self.write(list[1], Kind::Overwrite, &key, None).await?;
+            let later = check::copies_of_holders(&self.shared, &key).split_off(1);
+            self.power_cycle(list[0]).await.map(|()| later)
+        };
+        let (outcome, later) = tokio::join!(client.request(forwarder, Kind::Overwrite, &key, None), overtake);
+        ensure!(outcome == Outcome::Written, "the repeated write: {outcome:?}");
+        ensure!(later? == check::copies_of_holders(&self.shared, &key)[1..], "the write was not superseded");
+        Ok(())
     }
 }
 

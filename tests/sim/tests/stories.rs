@@ -55,3 +55,8 @@ fn a_dot_is_not_reused_after_a_power_loss() {
 fn a_dot_is_not_reused_after_its_tombstone_is_collected() {
     play("old-context");
 }
+
+#[test]
+fn a_repeated_write_does_not_replace_a_later_one() {
+    play("superseded-write");
+}
