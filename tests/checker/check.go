@@ -31,6 +31,10 @@ type checker struct {
 // check tries plain linearizability first, so that each use of a tolerated anomaly is counted.
 func (c checker) check(h history) verdict {
 	h = h.without(func(op operation) bool { return op.outcome == refused })
+	// Each unknown transaction multiplies the search. A legal order without some of them is also legal with them at its end.
+	if seen := h.without(h.isUnseenTransaction); len(seen) < len(h) && c.search(seen) == porcupine.Ok {
+		return verdict{result: porcupine.Ok, culprit: h}
+	}
 	result := c.search(h)
 	whole := h.without(h.isTornByPendingMSET)
 	if result == porcupine.Ok || len(whole) == len(h) || !slices.Contains(c.tolerated, tornMGET) {
@@ -46,6 +50,18 @@ func (c checker) check(h history) verdict {
 
 func (c checker) search(h history) porcupine.CheckResult {
 	return porcupine.CheckOperationsTimeout(model, steps(h), c.timeout)
+}
+
+// isUnseenTransaction reports whether op is a transaction with an unknown outcome whose value is in no reply.
+func (h history) isUnseenTransaction(op operation) bool {
+	if op.outcome != unknown || !op.command.isTransaction() {
+		return false
+	}
+	_, steps := parseTransaction(op.argument)
+	return !slices.ContainsFunc(h, func(other operation) bool {
+		values := strings.Split(strings.ReplaceAll(other.reply, stepSeparator, separator), separator)
+		return other.outcome == acknowledged && slices.Contains(values, steps[0].argument)
+	})
 }
 
 // isTornByPendingMSET reports whether op is an MGET with two different values, one of which is from an MSET that had not been

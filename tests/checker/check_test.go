@@ -220,6 +220,16 @@ func TestTimedOutCheckIsInconclusive(t *testing.T) {
 	}
 }
 
+func TestManyUnknownTransactionsDoNotTimeOut(t *testing.T) {
+	h := parse("1-2 APPEND exec/RPUSH:0:5/RPUSH:1:5 ?; 3-4 READ exec/LRANGE:0:/LRANGE:1: 5/5")
+	for i := range 50 {
+		h = append(h, parse("1-2 APPEND exec/RPUSH:0:"+strconv.Itoa(100+i)+" ?")...)
+	}
+	if got := describe(strict.check(h)); got != legal {
+		t.Errorf("got %s", got)
+	}
+}
+
 func TestFilterPassesOnlyConnectionsBetweenOtherNodes(t *testing.T) {
 	// Port 0x2329 is the peer port of node 0.
 	table := `sl local_address rem_address st tx_queue:rx_queue tr:when retrnsmt uid timeout inode
