@@ -39,7 +39,7 @@ pub(crate) const STOPPED: &str =
 const BYTES_MAX: usize = 64 << 20;
 /// Most bytes that one call of a library makes, and that a script sends as messages.
 const MADE_BYTES_MAX: usize = 16 << 20;
-/// How long a script goes on that has asked for keys that were not read, to find out what else it needs.
+/// How long a script continues after the first key that was not read, to find out what else it needs.
 const GUESSING_MAX: Duration = Duration::from_millis(50);
 /// Garbage is collected before a script begins when there is more than this, in bytes.
 const BYTES_KEPT_MAX: usize = 8 << 20;
@@ -67,6 +67,8 @@ struct Running {
     /// User that has sent it; `None`: one with all rights.
     user: Option<Arc<User>>,
     since: Instant,
+    /// When it first used a key that was not read.
+    guessing_since: Option<Instant>,
     /// Bytes of the messages that it has sent.
     published_bytes: usize,
     /// Why it was ended; it cannot go on even if it catches errors.
@@ -76,7 +78,16 @@ struct Running {
 impl Running {
     fn new(store: SnapshotStore, scope: Scope) -> Self {
         let since = Instant::now();
-        Self { store, scope, read_only: false, user: None, since, published_bytes: 0, stopped: None }
+        Self {
+            store,
+            scope,
+            read_only: false,
+            user: None,
+            since,
+            guessing_since: None,
+            published_bytes: 0,
+            stopped: None,
+        }
     }
 }
 
@@ -297,12 +308,12 @@ fn first_line(error: &mlua::Error) -> String {
 /// Ends a script that has run too long. From then on it is stopped at each instruction, so it cannot go on in a `pcall`.
 fn look_at(lua: &Lua) -> mlua::Result<VmState> {
     let Some(mut running) = lua.app_data_mut::<Running>() else { return Ok(VmState::Continue) };
-    let time_max = match running.store.missing_keys() {
-        0 => TIME_MAX,
-        1..GUESSES_MAX => GUESSING_MAX,
-        _ => Duration::ZERO,
+    let may_continue = match running.store.missing_keys() {
+        0 => true,
+        1..GUESSES_MAX => running.guessing_since.get_or_insert_with(Instant::now).elapsed() < GUESSING_MAX,
+        _ => false,
     };
-    if running.stopped.is_none() && running.since.elapsed() < time_max {
+    if may_continue && running.stopped.is_none() && running.since.elapsed() < TIME_MAX {
         return Ok(VmState::Continue);
     }
     running.stopped = Some(STOPPED);
@@ -477,6 +488,19 @@ fn carry_out(running: &mut Running, arguments: &[Bytes]) -> Result<Reply, Comman
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_script_that_has_run_long_still_finds_several_missing_keys() {
+        let script = calling(
+            b"\nredis.register_function('two', function() redis.call('GET', '{a}1') redis.call('GET', '{a}2') end)",
+        );
+        let mut interpreter = Interpreter::with(include_str!("sandbox.lua")).unwrap();
+        let store = SnapshotStore::of(HashMap::new(), 0);
+        let mut running = Running::new(store.clone(), Scope::default());
+        running.since -= 2 * GUESSING_MAX;
+        let _ = interpreter.run(running, &script, &[], &[Bytes::from("two")]);
+        assert_eq!(store.missing_keys(), 2);
+    }
 
     /// What calls a function is carried out by whichever node leads the slot of its keys, with its own sandbox.
     #[test]
