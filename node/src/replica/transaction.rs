@@ -215,7 +215,10 @@ impl Replica {
         }
         let (purpose, bytes) = (self.purpose_of_items(&items)?, items.iter().map(bytes_of).sum());
         let decide = |record: &mut Record| {
-            let own = record.decide(id);
+            // The batch that replaces an aborted intent is the first of its ballot.
+            let has_same_id =
+                fault_injection::is("abort-keeps-id") && id.number == 1 && record.condition().is_some();
+            let own = record.decide(record.undecided().filter(|_| has_same_id).unwrap_or(id));
             Ok((if own.is_empty() { items } else { own }, ()))
         };
         // The sync is not awaited: a quorum has the batch durably, in its records.
@@ -420,7 +423,8 @@ impl Replica {
     /// [`ReplicaError::Undecided`] after some time, or the engine's. Then others have to be asked.
     pub async fn wait_until_readable(&self, key: &[u8]) -> Result<u64, ReplicaError> {
         let (failed_commits, slot) = (self.after_failures().await, slot(key));
-        if self.records.may_be_undecided(slot) {
+        let passes = fault_injection::is("readers-pass") && self.records.look(slot, Record::condition)?.is_some();
+        if self.records.may_be_undecided(slot) && !passes {
             let undecided = || Ok(self.undecided_item(slot, key)?.map(|(id, _)| id));
             self.wait_while_undecided(slot, Instant::now() + self.undecided_max, undecided).await?;
         }

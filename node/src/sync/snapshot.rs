@@ -90,7 +90,8 @@ impl Snapshots {
             Step::Take => self.take(id).await?,
             Step::Confirm => {
                 let mut retained = self.retained.lock();
-                let unbroken = pauses.end(id).then(|| retained.get_mut(&id)).flatten();
+                let is_unbroken = pauses.end(id) || fault_injection::is("cut-unchecked");
+                let unbroken = retained.get_mut(&id).filter(|_| is_unbroken);
                 unbroken.ok_or_else(pause_is_over)?.is_confirmed = true;
             }
             Step::Renew => drop(self.get(id)?),

@@ -102,7 +102,7 @@ impl Coordinator {
         // An earlier ballot was lost after it had proposed this batch. The objects tell whether it was decided.
         if let Some(proposed) = &batch.proposed {
             let objects = leader.read(proposed.written.keys().cloned().collect()).await?;
-            let is_decided = proposed.is_part_of(&objects);
+            let is_decided = proposed.is_part_of(&objects) && !fault_injection::is("rerun-unchecked");
             if let Some(proposed) = batch.proposed.take().filter(|_| is_decided) {
                 if proposed.needs_more_than_quorum {
                     return Err(uncertain("too few replicas have answered").into());
@@ -161,7 +161,12 @@ impl Coordinator {
             Some(condition) => {
                 let prepared =
                     Box::pin(locks.prepare(others.into_iter().map(item).collect(), condition, replicas));
-                prepared.await.map_err(BallotError::Blocked)?;
+                if let Err(blocked) = prepared.await {
+                    if fault_injection::is("home-ballot-kept") {
+                        leader.keep_ballot();
+                    }
+                    return Err(BallotError::Blocked(blocked));
+                }
             }
             None if others.is_empty() => {}
             None => return Err(RequestError::Invalid(String::from("a key was written without its lock")).into()),

@@ -95,7 +95,8 @@ impl Objects for Copies {
             return Some(Object::default());
         }
         let known = self.objects.lock().get(key).cloned();
-        if known.is_some() || !self.is_local_page(key) || self.has_read_too_much() {
+        let is_local = self.is_local_page(key) || (fault_injection::is("guess-kept") && slot(key) != self.home);
+        if known.is_some() || !is_local || self.has_read_too_much() {
             return known;
         }
         let (_, page) = self.own(key).ok()?;

@@ -183,6 +183,12 @@ impl<'a> Locks<'a> {
         condition: Condition,
         replicas: Option<u8>,
     ) -> Result<(), Blocked> {
+        if fault_injection::is("no-lock") {
+            let released = std::mem::take(&mut self.participants);
+            released.into_iter().for_each(|member| self.send(member, Step::End(Outcome::Aborted.into())));
+            self.id = rand::random();
+            Box::pin(self.read(items.iter().map(|item| item.key.clone()).collect())).await?;
+        }
         self.coordinator.slot(self.age.home).lock.set_age(None);
         let empty =
             Prepare { condition: condition.encode(), items: Vec::new(), replicas: replicas.unwrap_or(0).into() };

@@ -46,7 +46,7 @@ pub(super) struct Leader<'a> {
 }
 
 /// The ballot of a leader whose intent a quorum has accepted. Dropping it ends the ballot.
-pub(super) struct Prepared(Box<Proposer>);
+pub(super) struct Prepared(pub(super) Box<Proposer>);
 
 impl<'a> Leader<'a> {
     /// Continues the ballot in force, or prepares a higher one. Afterwards, a batch of the ballot `fence` is decided or never will be.
@@ -82,7 +82,10 @@ impl<'a> Leader<'a> {
     ) -> Result<Object, BallotError> {
         let fence = Some(fence).filter(|_| !fault_injection::is("home-unfenced"));
         let (mut leader, doubt) = Self::take_over(coordinator, placement, leadership, fence).await?;
-        if doubt.is_some() {
+        if let Some(condition) = doubt.filter(|_| fault_injection::is("home-resolves-first")) {
+            return Err(BallotError::InDoubt(condition));
+        }
+        if doubt.is_some() && !fault_injection::is("intent-not-proposed-again") {
             leader.proposer.resolve(None);
             let Step::Prepared(_) = leader.ask().await? else { return Err(unexpected_step()) };
         }

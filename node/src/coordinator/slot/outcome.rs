@@ -42,6 +42,9 @@ impl Outcomes {
 impl Coordinator {
     /// Whether an attempt has committed, if this node knows without asking another.
     pub(super) async fn known_outcome(&self, condition: Condition) -> Option<bool> {
+        if fault_injection::is("takeover-commits") || fault_injection::is("takeover-aborts") {
+            return Some(fault_injection::is("takeover-commits"));
+        }
         if let Some(is_committed) = self.parts.slots.outcomes.get(condition) {
             return Some(is_committed);
         }

@@ -76,7 +76,7 @@ impl Coordinator {
         self.parts.replica.observe(Hlc(now));
         let mut participants = self.parts.slots.participants.0.lock();
         if let Step::Lock(lock) = &step
-            && lock.is_first
+            && (lock.is_first || fault_injection::is("lock-by-name"))
             && participants.len() < ATTEMPTS_MAX
         {
             let ((requests, inbox), ended) = (mpsc::channel(2), CancellationToken::new());
@@ -244,6 +244,12 @@ impl Participant<'_> {
                     self.condition = None;
                 }
             }
+            (Outcome::Aborted, Some(_)) if fault_injection::is("abort-in-same-ballot") => {
+                self.condition = None;
+                for held in self.slots.values_mut() {
+                    held.guard.leadership.proposer = held.prepared.take().map(|prepared| prepared.0);
+                }
+            }
             (Outcome::Aborted, Some(condition)) => coordinator.parts.slots.outcomes.record(condition, false),
             (Outcome::Unknown, _) | (_, None) => {}
         }
@@ -291,6 +297,9 @@ impl HeldSlot<'_> {
         condition: Condition,
         replicas: Option<u8>,
     ) -> Result<(), BallotError> {
+        if fault_injection::is("read-slots-unprepared") && items.is_empty() {
+            return Box::pin(self.confirm(coordinator)).await;
+        }
         let leader = Leader::resume(coordinator, &self.placement, &mut self.guard.leadership)?;
         let replicas = leader.replicas_above_quorum(replicas).unwrap_or(0);
         self.prepared = Some(leader.prepare(items, condition, replicas).await?);

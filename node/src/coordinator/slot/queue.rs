@@ -209,6 +209,7 @@ impl Coordinator {
                     locks.finish().await;
                     return batch.requests.into_iter().zip(replies).for_each(|(one, reply)| one.reply(reply));
                 }
+                Err(BallotError::Blocked(_)) if fault_injection::is("home-lock-kept") => BallotError::Overtaken,
                 Err(BallotError::Blocked(blocked)) => {
                     drop(locks);
                     return self.defer(slot, batch.requests, blocked);
@@ -218,8 +219,9 @@ impl Coordinator {
             drop(locks);
             if let BallotError::InDoubt(condition) = error {
                 // Without the lock: the home slot of that intent may need an outcome from this one.
-                drop(guard);
+                let kept = fault_injection::is("asks-under-lock").then_some(guard);
                 let learned = timeout_at(batch.until, Box::pin(self.learn_outcome(condition))).await;
+                drop(kept);
                 guard = self.slot(slot).lock.lock().await;
                 if let Ok(Err(failure)) = learned {
                     error = failure.into();

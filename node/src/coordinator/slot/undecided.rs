@@ -4,6 +4,7 @@ use super::leader::Leader;
 use super::{pause_after, preference_list};
 use crate::coordinator::attempt::{AttemptError, BallotError};
 use crate::coordinator::{Coordinator, RequestError};
+use crate::fault_injection;
 use crate::replica::slot_token;
 use dynamo::transaction::{BallotNumber, BatchId};
 use futures::StreamExt;
@@ -39,7 +40,7 @@ impl Coordinator {
             let any_ballot = Some(BallotNumber::default());
             let taken_over = Leader::begin(self, &placement, &mut guard.leadership, any_ballot).await;
             let Err(error) = taken_over.map(Leader::keep_ballot) else { break };
-            drop(guard);
+            let _kept = fault_injection::is("asks-under-lock").then_some(guard);
             match error {
                 BallotError::InDoubt(condition) => Box::pin(self.learn_outcome(condition)).await?,
                 BallotError::Overtaken | BallotError::Differs | BallotError::Blocked(_) => {
