@@ -17,10 +17,11 @@ impl Bug {
     /// The seeds whose runs have checkers for its promise, ascending.
     pub fn seeds(self) -> impl Iterator<Item = u64> {
         let (modulus, remainders): (u64, &[u64]) = match self.promise {
-            ANSWERED => (8, &[3, 4, 5, 7]),
-            LINEARIZABLE => (8, &[4, 5]),
+            _ if self.story.is_some() => (1, &[0]),
+            ANSWERED => (16, &[3, 4, 5, 7, 11, 12, 15]),
+            LINEARIZABLE => (16, &[4, 5, 12]),
             EARLIER_LEVEL => (16, &[15]),
-            ATOMIC => (16, &[0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14]),
+            ATOMIC => (16, &[13]),
             ALONE => (8, &[3]),
             WEIGHS => (16, &[7]),
             _ => (1, &[0]),
@@ -46,6 +47,7 @@ const DELETED: &str = "what is deleted stays deleted";
 const CHANGES: &str = "increments count once, adds stay";
 const TRANSACTIONS: &str = "a transaction takes place once, all of it, in one order";
 const ATOMIC: &str = "transactions over several slots are atomic";
+const CUT: &str = "a backup has whole transactions";
 const ANSWERED: &str = "an answered write is not undone";
 const LINEARIZABLE: &str = "with one faulty node, a key is linearizable";
 const EARLIER_LEVEL: &str = "at data level 4, an answered write is not undone";
@@ -91,15 +93,33 @@ pub const BUGS: &[Bug] = &[
     bug("increments-added-up", CHANGES),
     bug("increment-sent-again", CHANGES),
     bug("transaction-without-quorum", TRANSACTIONS),
-    bug("always-waits", ATOMIC),
+    bug("no-lock", ATOMIC),
+    bug("lock-by-name", ATOMIC).found_by(Story::LostLock),
     bug("lock-for-ever", ATOMIC),
+    bug("always-waits", ATOMIC).found_by(Story::OppositeHomes),
+    bug("home-lock-kept", ATOMIC).found_by(Story::OppositeHomes),
+    bug("guess-kept", ATOMIC).found_by(Story::StaleGuess),
+    bug("read-slots-unprepared", ATOMIC).found_by(Story::LostCommit),
+    bug("readers-pass", ATOMIC).found_by(Story::LeaderWithoutIntent),
+    bug("lease-kept", ATOMIC).found_by(Story::LeaderWithoutIntent),
     bug("commit-early", ATOMIC),
-    bug("read-only-unconfirmed", ATOMIC),
+    bug("rerun-unchecked", ATOMIC).found_by(Story::UnacknowledgedCommit),
+    bug("read-only-unconfirmed", ATOMIC).found_by(Story::LostLock),
+    bug("home-ballot-kept", ATOMIC).found_by(Story::AbortedIntent),
+    bug("abort-in-same-ballot", ATOMIC).found_by(Story::AbortedIntent),
+    bug("abort-keeps-id", ATOMIC).found_by(Story::AbortedIntent),
+    bug("takeover-commits", ATOMIC).found_by(Story::LostCommit),
+    bug("takeover-aborts", ATOMIC).found_by(Story::LostCommit),
+    bug("asks-under-lock", ATOMIC).found_by(Story::MutualDoubt),
+    bug("home-unfenced", ATOMIC).found_by(Story::LostCommit),
+    bug("outcome-from-own-copy", ATOMIC).found_by(Story::LostCommit),
+    bug("home-resolves-first", ATOMIC).found_by(Story::MutualDoubt),
+    bug("intent-not-proposed-again", ATOMIC).found_by(Story::MutualDoubt),
+    bug("forgotten-early", ATOMIC).found_by(Story::OldIntent),
     bug("read-once", ATOMIC),
-    bug("lease-kept", ATOMIC),
-    bug("home-unfenced", ATOMIC),
-    bug("outcome-from-own-copy", ATOMIC),
-    bug("forgotten-early", ATOMIC),
+    bug("cut-unpaused", CUT).found_by(Story::BackupCut),
+    bug("cut-undrained", CUT).found_by(Story::BackupCut),
+    bug("cut-unchecked", CUT).found_by(Story::BackupCut),
     bug("clock-jump-accepted", CLOCKS),
     bug("fallbacks-for-live-replicas", LINEARIZABLE),
     bug("transactions-not-backdated", LINEARIZABLE),

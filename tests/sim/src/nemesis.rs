@@ -37,6 +37,10 @@ pub struct Nemesis {
     ends: BTreeMap<(Duration, FaultId), Cure>,
     /// Hosts that are down on purpose.
     down: BTreeSet<usize>,
+    /// Those of them that a story has crashed.
+    crashed: BTreeSet<usize>,
+    /// The node that the next fault is aimed at.
+    target: Option<usize>,
     /// Hosts that are paused.
     paused: BTreeSet<usize>,
     /// When the last fault ended.
@@ -71,6 +75,8 @@ impl Nemesis {
             rng: stream(shared.scenario.seed, 3),
             shared: shared.clone(),
             scheduler,
+            crashed: BTreeSet::new(),
+            target: None,
             paused: BTreeSet::new(),
             last_end: Duration::ZERO,
             next_fault: Duration::ZERO,
@@ -103,10 +109,40 @@ impl Nemesis {
             self.start_missing()?;
         }
         self.strike();
+        self.follow_story()?;
+        let intent = self.shared.new_intent.lock().take();
         if phase == Phase::Chaos && now >= self.next_fault {
+            if self.shared.scenario.aims_at_intents && self.target.is_none() {
+                intent.into_iter().for_each(|intent| self.aim_at(intent));
+                return Ok(());
+            }
             let pause = self.shared.scenario.fault_pause.mul_f64(self.rng.random_range(0.2..1.8));
             self.next_fault = now + pause;
             self.begin();
+            self.target = None;
+        }
+        Ok(())
+    }
+
+    /// Aims the next fault at the leader of an intent's slot or home slot, at some moment of the remaining steps of the commit.
+    fn aim_at(&mut self, [participant, home]: [u16; 2]) {
+        let Some(view) = self.shared.view() else { return };
+        let replicas = self.shared.replicas_of(&view, *pick(&mut self.rng, &[participant, home, home]));
+        let up = self.up();
+        self.target = replicas.into_iter().flatten().find(|slot| up.contains(slot) && !self.paused.contains(slot));
+        let scenario = &self.shared.scenario;
+        let commit_time = scenario.commit_time + scenario.latency_max + scenario.tick * 3;
+        self.next_fault = trace::now() + commit_time.mul_f64(self.rng.random());
+    }
+
+    /// Crashes and starts nodes as a story says.
+    fn follow_story(&mut self) -> std::io::Result<()> {
+        let crashed = self.shared.crashed.lock().clone();
+        let before = std::mem::replace(&mut self.crashed, crashed.clone());
+        crashed.difference(&before).for_each(|&slot| _ = self.stop(slot));
+        for &slot in before.difference(&crashed) {
+            self.down.remove(&slot);
+            self.start(slot)?;
         }
         Ok(())
     }
@@ -196,7 +232,7 @@ impl Nemesis {
             return None;
         }
         let drawn = *pick(&mut self.rng, &up);
-        let slot = self.shared.scenario.victim.unwrap_or(drawn);
+        let slot = self.shared.scenario.victim.or(self.target).filter(|slot| up.contains(slot)).unwrap_or(drawn);
         let other = *pick(&mut self.rng, &up);
         match fault {
             Fault::Blackout => Some((None, self.blackout(&up))),
@@ -290,6 +326,9 @@ impl Nemesis {
             }
             Fault::Isolated => self.between(id, Effect::Hold, &hosts_below(OPERATOR + 1), &[slot]),
             Fault::Deaf => self.towards(id, Effect::Hold, &hosts_below(OPERATOR + 1), slot),
+            Fault::Mute => {
+                self.shared.network.lock().links.one_way(id, Effect::Cut, &[slot], &hosts_below(OPERATOR))
+            }
             Fault::OneWay => self.towards(id, Effect::Cut, &hosts_below(OPERATOR), slot),
             _ if slot == other => return None,
             Fault::Held => self.between(id, Effect::Hold, &[slot], &[other]),

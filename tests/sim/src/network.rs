@@ -98,6 +98,14 @@ impl Network {
         self.in_flight.append(&mut self.held);
     }
 
+    /// Resets all connections of a host at both ends. The packets that are in flight on them are lost.
+    pub fn reset(&mut self, host: usize) {
+        for socket in self.sockets.values_mut().filter(|socket| socket.host == host || socket.peer == host) {
+            socket.is_reset = true;
+            socket.reader.take().into_iter().for_each(Waker::wake);
+        }
+    }
+
     /// Delivers the packets that are due.
     pub fn deliver(&mut self) {
         let now = trace::now();

@@ -78,6 +78,8 @@ pub struct Scenario {
     pub victim: Option<usize>,
     /// Whether a fault of a node starts only when all nodes have recovered from the previous one. Ring changes overlap with faults.
     pub one_at_a_time: bool,
+    /// Whether each fault waits for an intent of a transaction over several hash slots, and hits one of its leaders.
+    pub aims_at_intents: bool,
     /// The script that takes the place of random clients and faults.
     pub story: Option<Story>,
     /// Faults that may happen, and their weights.
@@ -101,6 +103,8 @@ pub enum Fault {
     Isolated,
     /// Likewise, but only messages to the node are held.
     Deaf,
+    /// All that a node sends to other nodes is lost.
+    Mute,
     /// Two halves cannot reach each other.
     Halves,
     /// One node can send to another and not receive from it.
@@ -214,6 +218,20 @@ const SINGLE_NODE: [(Fault, u32); 7] = [
     (Fault::DiskFull, 1),
 ];
 
+/// Faults that interrupt a two-phase commit, and ring changes that move its slots.
+const INTERRUPTED_COMMITS: [(Fault, u32); 10] = [
+    (Fault::Mute, 5),
+    (Fault::OneWay, 3),
+    (Fault::Isolated, 2),
+    (Fault::Pause, 3),
+    (Fault::Crash, 4),
+    (Fault::PowerLoss, 2),
+    (Fault::FailedCommits, 2),
+    (Fault::DiskFull, 1),
+    (Fault::ScaleOut, 1),
+    (Fault::ScaleIn, 1),
+];
+
 impl Scenario {
     /// The scenario of a seed.
     #[must_use]
@@ -256,6 +274,7 @@ impl Scenario {
             clock_rates: std::array::from_fn(|_| *pick(&mut upkeep, &CLOCK_RATES)),
             repair_pause: Limits::default().repair_pause,
             one_at_a_time: false,
+            aims_at_intents: false,
             story: None,
             deletes_volumes: false,
             strikes: false,
@@ -301,6 +320,21 @@ impl Scenario {
         (self.clients, self.keys, self.think_max) = (2, 4, Duration::from_millis(*pick(rng, &[40, 100])));
     }
 
+    /// Many transactions over several hash slots, whose leaders fail while they commit.
+    fn focus_on_transactions(&mut self, rng: &mut StdRng) {
+        self.faults = INTERRUPTED_COMMITS.to_vec();
+        self.aims_at_intents = true;
+        // Plain reads have to see every commit.
+        self.quorums = Quorums { sloppy: false, ..Quorums::default() };
+        self.nodes = rng.random_range(3..=5);
+        self.latency_max = Duration::from_millis(*pick(rng, &[3, 10]));
+        self.commit_time = Duration::from_millis(*pick(rng, &[1, 3, 15]));
+        self.fault_lasts_max = Duration::from_millis(1800);
+        self.fault_pause = Duration::from_millis(*pick(rng, &[600, 1200]));
+        self.chaos = Duration::from_secs(16);
+        (self.clients, self.think_max) = (1, Duration::from_millis(*pick(rng, &[40, 100])));
+    }
+
     /// Most seeds focus on something that is rare in the others.
     fn focus(&mut self, rng: &mut StdRng) {
         match self.seed % 8 {
@@ -330,6 +364,7 @@ impl Scenario {
                     self.victim = Some(rng.random_range(0..self.nodes));
                 }
             }
+            5 if self.seed % 16 == 13 => self.focus_on_transactions(rng),
             4 | 5 => self.focus_on_defaults(rng),
             6 => {
                 self.faults = LONG_ABSENCES.to_vec();

@@ -16,6 +16,8 @@ use annulus_planner::Processes;
 use bytes::Bytes;
 use dynamo::object::{Context, Dot, Object};
 use dynamo::ring::{Quorums, RingView};
+use dynamo::token::{Token, slot, slot_tokens};
+use dynamo::transaction::Record;
 use parking_lot::Mutex;
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -125,6 +127,10 @@ pub struct Shared {
     pub copied: Mutex<BTreeSet<(Uuid, u32, u64)>>,
     /// Slots that are to lose power in the next step.
     pub struck: Mutex<BTreeSet<usize>>,
+    /// Slots whose nodes a story has crashed, until it removes them from here.
+    pub crashed: Mutex<BTreeSet<usize>>,
+    /// An intent that a disk has stored since the last step: its hash slot and its home slot.
+    pub new_intent: Arc<Mutex<Option<[u16; 2]>>>,
     /// Volumes destroyed so far.
     pub disks_lost: AtomicU32,
     /// The last incarnation of each slot.
@@ -176,6 +182,8 @@ impl Shared {
             oracle: Arc::default(),
             copied: Mutex::default(),
             struck: Mutex::default(),
+            crashed: Mutex::default(),
+            new_intent: Arc::default(),
             disks_lost: AtomicU32::new(0),
             incarnations: Mutex::default(),
             unseen: Mutex::default(),
@@ -207,9 +215,15 @@ impl Shared {
             _ => Builder::from_random_bytes(self.random().to_be_bytes()).into_uuid(),
         };
         self.incarnations.lock().insert(slot, incarnation);
-        let oracle = self.oracle.clone();
+        let (oracle, new_intent) = (self.oracle.clone(), self.new_intent.clone());
+        let aims_at_intents = self.scenario.aims_at_intents;
         let low = incarnation.as_u64_pair().1;
-        let hear = move |changes: &[Change]| hear(&oracle, low, changes);
+        let hear = move |changes: &[Change]| {
+            hear(&oracle, low, changes);
+            if aims_at_intents && let Some(intent) = changes.iter().find_map(intent_in) {
+                *new_intent.lock() = Some(intent);
+            }
+        };
         let habits = Habits {
             syncs: !fault_injection::is("disk-without-sync"),
             syncs_directory: !fault_injection::is("disk-without-directory-sync"),
@@ -280,11 +294,21 @@ impl Shared {
     /// The slot of the node that clients ask about a key if they know the ring.
     #[must_use]
     pub fn first_holder(&self, key: &[u8]) -> Option<usize> {
-        let view = self.view()?;
-        let first = *view.placement(view.partition(view.token(key)))?.preference.first()?;
-        let incarnation = view.member(first)?.incarnation;
-        let is_there = |slot: &Slot| slot.volume.as_ref().is_some_and(|volume| volume.incarnation == incarnation);
-        self.slots.lock().iter().position(is_there)
+        self.replicas_of(&self.view()?, slot(key)).first().copied().flatten()
+    }
+
+    /// The slots of the nodes in the preference list of a hash slot. `None`: the volume of that member is gone.
+    #[must_use]
+    pub fn replicas_of(&self, view: &RingView, hash_slot: u16) -> Vec<Option<usize>> {
+        let slots = self.slots.lock();
+        let slot_of = |&member| {
+            let incarnation = view.member(member)?.incarnation;
+            slots
+                .iter()
+                .position(|slot| slot.volume.as_ref().is_some_and(|volume| volume.incarnation == incarnation))
+        };
+        let placement = view.placement(view.partition(Token(slot_tokens(hash_slot).0)));
+        placement.iter().flat_map(|placement| &placement.preference).map(slot_of).collect()
     }
 
     /// Epoch of that ring; 0 before the first.
@@ -333,6 +357,13 @@ impl Shared {
             })
             .collect()
     }
+}
+
+/// The hash slot and the home slot of the intent that a change stores.
+fn intent_in(change: &Change) -> Option<[u16; 2]> {
+    let Change::Put { space: Space::Slots, key, value } = change else { return None };
+    let condition = Record::decode(value.clone()).ok()?.condition()?;
+    Some([u16::from_be_bytes(*key.first_chunk()?), condition.home])
 }
 
 /// Tells the oracle what a disk is given.

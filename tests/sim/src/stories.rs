@@ -9,6 +9,7 @@ use crate::links::{CLIENTS, Effect, FaultId, OPERATOR, hosts_below};
 use crate::scenario::Scenario;
 use crate::shared::{Phase, Shared};
 use crate::trace;
+use annulus_node::config::Limits;
 use annulus_node::replica::storage_key;
 use annulus_node::ring_state::RING_KEY;
 use annulus_node::storage::{Change, Engine, Space};
@@ -28,8 +29,9 @@ const B: usize = 1;
 const C: usize = 2;
 const D: usize = 3;
 /// The faults of a story. Those of the nemesis have low numbers.
-const NETWORK_PARTITION: FaultId = FaultId::MAX;
+pub(crate) const NETWORK_PARTITION: FaultId = FaultId::MAX;
 const OPERATOR_HELD: FaultId = FaultId::MAX - 1;
+pub(crate) const SLOW_LINKS: FaultId = FaultId::MAX - 2;
 /// Keys that are enough for every partition to have some, and for a copy to take several pages.
 const FEW_KEYS: usize = 64;
 const MANY_KEYS: usize = 400;
@@ -39,7 +41,7 @@ const WAIT_MAX: Duration = Duration::from_secs(60);
 const WORK_TIME: Duration = Duration::from_secs(3);
 
 /// A script for the clients and the faults of a run.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, clap::ValueEnum)]
 pub enum Story {
     /// Three nodes join while one replica lacks all writes.
     StaleReplica,
@@ -61,19 +63,41 @@ pub enum Story {
     OldContext,
     /// A forwarded write reaches one disk, and is repeated at a replica that has a later write.
     SupersededWrite,
+    /// Transactions with different home slots lock the same slots in opposite orders.
+    OppositeHomes,
+    /// A script reads a key that it has not declared, and of which its home node has a stale copy.
+    StaleGuess,
+    /// A participant loses its lock between two rounds of reads.
+    LostLock,
+    /// A transaction aborts after some of its slots have prepared.
+    AbortedIntent,
+    /// A home node is cut off when only its own disk has the commit.
+    LostCommit,
+    /// The replicas of a home slot accept a commit, and their leader does not learn that.
+    UnacknowledgedCommit,
+    /// A leader with a read lease lacks its own intent, and does not learn of the commit.
+    LeaderWithoutIntent,
+    /// Two slots have intents whose home is the other one.
+    MutualDoubt,
+    /// An intent stays undecided while its home slot has many new ballots.
+    OldIntent,
+    /// Transactions commit between the steps of a backup's cut.
+    BackupCut,
 }
 
 impl Story {
     /// The cluster in which the story plays. The seed decides tokens, latencies, clock rates and the order of processes.
     #[must_use]
     pub fn scenario(self, seed: u64) -> Scenario {
-        Scenario {
+        let nodes = match self {
+            Self::StrayCopies | Self::ReturningVolume | Self::SupersededWrite => 4,
+            // Two preference lists have no node in common.
+            _ if self.is_about_transactions() => 6,
+            _ => 3,
+        };
+        let scenario = Scenario {
             story: Some(self),
-            nodes: if matches!(self, Self::StrayCopies | Self::ReturningVolume | Self::SupersededWrite) {
-                4
-            } else {
-                3
-            },
+            nodes,
             quorums: Quorums { sloppy: false, ..Quorums::default() },
             level: None,
             tick: Duration::from_millis(5),
@@ -89,9 +113,21 @@ impl Story {
             strikes: false,
             looks_back: false,
             one_at_a_time: false,
+            aims_at_intents: false,
             faults: Vec::new(),
             ..Scenario::of(seed)
+        };
+        if !self.is_about_transactions() {
+            return scenario;
         }
+        let Limits { request_timeout, replica_timeout, .. } = Limits::default();
+        let replica_timeout = if self == Self::OldIntent { replica_timeout / 5 } else { replica_timeout };
+        Scenario { request_timeout, replica_timeout, client_timeout: request_timeout * 2, ..scenario }
+    }
+
+    /// Whether it is one of `atomic/stories.rs`, which are the last ones.
+    fn is_about_transactions(self) -> bool {
+        self >= Self::OppositeHomes
     }
 
     /// Plays the story, and ends its faults.
@@ -112,6 +148,16 @@ impl Story {
             Self::WriteLostByCoordinator => stage.write_lost_by_coordinator().await,
             Self::OldContext => stage.old_context().await,
             Self::SupersededWrite => stage.superseded_write().await,
+            Self::OppositeHomes => stage.opposite_homes().await,
+            Self::StaleGuess => stage.stale_guess().await,
+            Self::LostLock => stage.lost_lock().await,
+            Self::AbortedIntent => stage.aborted_intent().await,
+            Self::LostCommit => stage.lost_commit().await,
+            Self::UnacknowledgedCommit => stage.unacknowledged_commit().await,
+            Self::LeaderWithoutIntent => stage.leader_without_intent().await,
+            Self::MutualDoubt => stage.mutual_doubt().await,
+            Self::OldIntent => stage.old_intent().await,
+            Self::BackupCut => stage.backup_cut().await,
         }?;
         stage.lift(NETWORK_PARTITION);
         stage.lift(OPERATOR_HELD);
@@ -120,8 +166,9 @@ impl Story {
     }
 }
 
-struct Stage {
-    shared: Arc<Shared>,
+/// The cluster in which a story plays.
+pub(crate) struct Stage {
+    pub(crate) shared: Arc<Shared>,
     client: Client,
 }
 
@@ -329,7 +376,7 @@ impl Stage {
         self.shared.wanted.lock().replicas = nodes;
     }
 
-    fn partition(&self, left: &[usize], right: &[usize]) {
+    pub(crate) fn partition(&self, left: &[usize], right: &[usize]) {
         self.shared.network.lock().links.between(NETWORK_PARTITION, Effect::Cut, left, right);
     }
 
@@ -345,7 +392,7 @@ impl Stage {
         Ok(())
     }
 
-    fn lift(&self, fault: FaultId) {
+    pub(crate) fn lift(&self, fault: FaultId) {
         self.shared.network.lock().lift(fault);
     }
 
@@ -355,7 +402,7 @@ impl Stage {
         self.until("the ring is rebalanced", || self.ring_is(is_done) && running() == nodes).await
     }
 
-    async fn until(&self, what: &str, mut is_so: impl FnMut() -> bool) -> Result<()> {
+    pub(crate) async fn until(&self, what: &str, mut is_so: impl FnMut() -> bool) -> Result<()> {
         let deadline = trace::now() + WAIT_MAX;
         while !is_so() {
             ensure!(trace::now() < deadline, "not within {WAIT_MAX:?}: {what}; {:?}", self.shared.settled.lock());

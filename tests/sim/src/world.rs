@@ -38,6 +38,8 @@ const CHANGING_CLIENTS: u64 = 3;
 const CLIENTS_LOOKING_BACK: u64 = 6;
 /// Clients that execute transactions over several hash slots, at the newest data level.
 const ATOMIC_CLIENTS: u64 = 3;
+/// Their number in runs whose faults aim at them.
+const ATOMIC_CLIENTS_IN_FOCUS: u64 = 10;
 /// Number of the client that reads and writes after the faults.
 const CHECKING_CLIENT: u64 = 200;
 
@@ -124,7 +126,8 @@ async fn chaos(shared: &Arc<Shared>) -> anyhow::Result<()> {
         clients.extend(looking_back.map(tokio::task::spawn_local));
     }
     if shared.scenario.level.is_none() {
-        let atomic = (1..=ATOMIC_CLIENTS).map(|number| atomic::Client::new(shared, number).work());
+        let count = if shared.scenario.aims_at_intents { ATOMIC_CLIENTS_IN_FOCUS } else { ATOMIC_CLIENTS };
+        let atomic = (1..=count).map(|number| atomic::Client::new(shared, number).work());
         clients.extend(atomic.map(tokio::task::spawn_local));
     }
     let until = trace::now() + shared.scenario.chaos;

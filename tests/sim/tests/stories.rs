@@ -60,3 +60,53 @@ fn a_dot_is_not_reused_after_its_tombstone_is_collected() {
 fn a_repeated_write_does_not_replace_a_later_one() {
     play("superseded-write");
 }
+
+#[test]
+fn transactions_that_lock_in_opposite_orders_do_not_deadlock() {
+    play("opposite-homes");
+}
+
+#[test]
+fn a_guess_is_never_taken_for_a_read() {
+    play("stale-guess");
+}
+
+#[test]
+fn reads_under_a_lost_lock_are_not_used() {
+    play("lost-lock");
+}
+
+#[test]
+fn an_aborted_intent_is_never_applied() {
+    play("aborted-intent");
+}
+
+#[test]
+fn a_commit_that_was_reported_as_aborted_is_never_recovered() {
+    play("lost-commit");
+}
+
+#[test]
+fn a_commit_whose_acknowledgements_are_lost_is_not_repeated() {
+    play("unacknowledged-commit");
+}
+
+#[test]
+fn a_leader_that_lacks_its_intent_does_not_read_by_its_lease() {
+    play("leader-without-intent");
+}
+
+#[test]
+fn two_slots_in_doubt_about_each_other_are_resolved() {
+    play("mutual-doubt");
+}
+
+#[test]
+fn a_commit_record_retains_the_outcome_of_an_old_intent() {
+    play("old-intent");
+}
+
+#[test]
+fn a_backup_has_whole_transactions() {
+    play("backup-cut");
+}

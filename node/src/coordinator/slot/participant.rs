@@ -76,7 +76,7 @@ impl Coordinator {
         self.parts.replica.observe(Hlc(now));
         let mut participants = self.parts.slots.participants.0.lock();
         if let Step::Lock(lock) = &step
-            && (lock.is_first || fault_injection::is("lock-by-name"))
+            && (lock.is_first || (fault_injection::is("lock-by-name") && !participants.contains_key(&id)))
             && participants.len() < ATTEMPTS_MAX
         {
             let ((requests, inbox), ended) = (mpsc::channel(2), CancellationToken::new());

@@ -63,7 +63,8 @@ impl Client {
     }
 
     fn draw(&mut self) -> (Form, Vec<Step>) {
-        let form = *pick(&mut self.rng, &[Form::Exec, Form::Watch, Form::Script, Form::UndeclaredScript]);
+        let [one, two, all] = [1, 2, usize::MAX].map(|declared| Form::Script { declared });
+        let form = *pick(&mut self.rng, &[Form::Exec, Form::Watch, one, two, all]);
         let (lists, accounts) = (self.draw_keys(LISTS), self.draw_keys(ACCOUNTS));
         let some = &lists[..self.rng.random_range(2..=4)];
         match self.rng.random_range(0..100) {
@@ -101,7 +102,7 @@ impl Client {
     }
 
     /// Sends a transaction to a node, and adds it to the history.
-    async fn execute(&mut self, node: usize, group: u64, form: Form, steps: Vec<Step>) -> Outcome {
+    pub(super) async fn execute(&mut self, node: usize, group: u64, form: Form, steps: Vec<Step>) -> Outcome {
         let (start, outcome) = (trace::now(), Outcome::Uncertain);
         let mut transaction = {
             let mut history = self.shared.transactions.lock();
@@ -112,8 +113,7 @@ impl Client {
         let reply = match form {
             Form::Exec => self.exec(node, self.commands(&transaction)).await,
             Form::Watch => self.watch_and_exec(node, &mut transaction).await,
-            Form::Script => self.call(node, script(self.commands(&transaction), usize::MAX)).await,
-            Form::UndeclaredScript => self.call(node, script(self.commands(&transaction), 1)).await,
+            Form::Script { declared } => self.call(node, script(self.commands(&transaction), declared)).await,
             Form::Command => {
                 self.call(node, self.commands(&transaction).concat()).await.map(|reply| match reply {
                     Reply::Error(_) => reply,
@@ -209,13 +209,7 @@ impl Client {
     }
 
     fn commands(&self, transaction: &Transaction) -> Vec<Command> {
-        let prefix = format!("{}.{}", self.shared.scenario.seed, transaction.group);
-        let key = |kind: &str, index: usize| match index {
-            // The hot list shares its slot with those of other groups, and list 1 with account 1.
-            0 if kind == "list" => format!("{{hot.{}}}{prefix}", self.shared.scenario.seed),
-            1 => format!("{{{prefix}}}{kind}"),
-            _ => format!("{kind}.{prefix}.{index}"),
-        };
+        let key = |kind, index| key(self.shared.scenario.seed, transaction.group, kind, index);
         let command = |step: &Step| match step {
             Step::Append { list, .. } => {
                 let width = if *list == LISTS - 1 { LARGE_ELEMENT_BYTES } else { 0 };
@@ -261,11 +255,22 @@ pub async fn finish(shared: &Arc<Shared>) {
     check_all(shared);
 }
 
-fn append(list: usize) -> Step {
+/// The name of a `list` or an `account` of a group.
+pub(super) fn key(seed: u64, group: u64, kind: &str, index: usize) -> String {
+    match index {
+        // The hot list shares its slot with those of other groups, and list 1 with account 1.
+        0 if kind == "list" => format!("{{hot.{seed}}}{seed}.{group}"),
+        1 => format!("{{{seed}.{group}}}{kind}"),
+        // The CRC is linear: if only their indexes differed, the slots of all groups would be placed alike.
+        _ => format!("{kind}.{seed}.{group}.{index}.{}", (seed + group) * 7919 * index as u64 % 10_007),
+    }
+}
+
+pub(super) fn append(list: usize) -> Step {
     Step::Append { list, length: None }
 }
 
-fn read(list: usize) -> Step {
+pub(super) fn read(list: usize) -> Step {
     Step::Read { list, elements: None }
 }
 

@@ -5,6 +5,7 @@
 
 mod check;
 mod client;
+mod stories;
 #[cfg(test)]
 mod tests;
 
@@ -42,10 +43,8 @@ enum Form {
     Exec,
     /// `WATCH` and the reads, then the writes between `MULTI` and `EXEC`.
     Watch,
-    /// A script that declares its keys.
-    Script,
-    /// A script that declares only its first key.
-    UndeclaredScript,
+    /// A script that declares the keys of its first commands. One of those is in its home slot, and the others are locked in a later round.
+    Script { declared: usize },
     /// A single command.
     Command,
 }
