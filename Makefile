@@ -246,6 +246,7 @@ bench: ## Figures beside Redis Cluster and etcd, and of moves beside their limit
 	$(BUILD) --profile fast --bin annulus-node --bin annulus-bench
 	cargo run --release --locked -q -p dynamo --example claim
 	'$(CARGO_TARGET_DIR)/fast/annulus-bench' compare --svg docs/performance.svg
+	'$(CARGO_TARGET_DIR)/fast/annulus-bench' commands
 	'$(CARGO_TARGET_DIR)/fast/annulus-bench' queues
 	'$(CARGO_TARGET_DIR)/fast/annulus-bench' transactions
 	'$(CARGO_TARGET_DIR)/fast/annulus-bench' isolation
@@ -268,6 +269,7 @@ bench-short: ## The same for a moment each, with the programs that the tests use
 	$(BENCH_TOOLS)
 	$(BUILD) --bin annulus-node --bin annulus-bench
 	'$(CARGO_TARGET_DIR)/debug/annulus-bench' compare --keys 5000 --seconds 0.5 --rounds 1 --strict
+	'$(CARGO_TARGET_DIR)/debug/annulus-bench' commands --keys 2000 --seconds 0.2 --rounds 1
 	'$(CARGO_TARGET_DIR)/debug/annulus-bench' queues --workers 20 --jobs 50 --consumers 200 --keys 2000 --rounds 1
 	'$(CARGO_TARGET_DIR)/debug/annulus-bench' transactions --nodes 3 --clients 16 --keys 2000 --script-keys 500 --seconds 0.5 --rounds 1
 	'$(CARGO_TARGET_DIR)/debug/annulus-bench' isolation --seconds 1 --rounds 1 --timeouts 2000 --strict

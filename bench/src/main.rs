@@ -3,6 +3,7 @@
 //! What is compared runs in turns, A B A B, on the same machine within the same minutes, so that a busy neighbour or a
 //! throttled disk falls on both. Read the ratios; the absolute numbers are the machine's.
 
+mod commands;
 mod compare;
 mod isolation;
 mod keys;
@@ -35,6 +36,8 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Benchmark {
+    /// Common commands from a plain client, beside Redis and Kvrocks.
+    Commands(commands::Arguments),
     /// Annulus beside Redis Cluster and etcd under the same loads.
     Compare(compare::Arguments),
     /// What job queues and caches ask for, beside Redis: workers that wait, a group with many consumers, and a flush.
@@ -66,6 +69,7 @@ fn main() -> ExitCode {
 
 fn run(benchmark: Benchmark) -> anyhow::Result<()> {
     match benchmark {
+        Benchmark::Commands(arguments) => commands::run(&arguments),
         Benchmark::Moves(arguments) => moves::run(&arguments),
         Benchmark::Sessions(arguments) => sessions::run(&arguments),
         Benchmark::Isolation(arguments) => isolation::run(&arguments),
