@@ -221,7 +221,6 @@ impl Replica {
             let own = record.decide(record.undecided().filter(|_| has_same_id).unwrap_or(id));
             Ok((if own.is_empty() { items } else { own }, ()))
         };
-        // The sync is not awaited: a quorum has the batch durably, in its records.
         self.change_record(slot, None, (purpose, bytes), decide).await.map(drop)
     }
 
@@ -238,6 +237,8 @@ impl Replica {
             true => self.committer().reserve_control().await,
             false => self.committer().reserve_for(purpose, bytes + RECORD_BYTES).await?,
         };
+        // A decision, the only change without an epoch, is not awaited: a quorum has the batch durably, in its records.
+        let reservation = if placement_epoch.is_none() { reservation.deferred() } else { reservation };
         let (mut newest, mut is_decided, mut has_ended) = (Vec::new(), false, false);
         let mut keys = Vec::new();
         let decide = |current: Option<Bytes>| {

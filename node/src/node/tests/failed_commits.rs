@@ -29,6 +29,8 @@ async fn a_value_that_is_being_taken_back_is_not_missed() {
     holder.engine.memory.fail_commits(1);
     assert!(holder.ask(ballot(keys[0], &decided)).now_or_never().is_some_and(|answer| is_stored(&answer)));
     assert_eq!(holder.read(&keys[..1]).now_or_never().unwrap(), ["new"], "it is shown before it is durable");
+    // Starts the deferred commit. Its timer cannot fire while this thread is blocked.
+    drop(holder.parts.replica.committer().barrier());
     drop(commits);
     // The first key is taken back, while the second is looked for on the disk.
     holder.engine.wait_for_get();

@@ -17,7 +17,7 @@ use super::stats::StorageStats;
 use crate::config::Limits;
 use annulus_engine::{Change, Engine};
 use completion::Completion;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use queue::{Batch, Held, Queue};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -29,6 +29,8 @@ use worker::Worker;
 
 /// Most submits of upkeep in the queue.
 const UPKEEP_PLACES: usize = 4096;
+/// How long a [deferred](Reservation::deferred) write waits for another to share a commit with.
+const DEFERRAL_MAX: Duration = Duration::from_millis(5);
 /// Pause between two looks whether all that failed has been taken back.
 const LOOK_PAUSE: Duration = Duration::from_millis(1);
 
@@ -65,6 +67,13 @@ struct Shared {
 /// Room in the queue for one submit, to be obtained before any lock is taken. Dropping it gives the room back.
 #[must_use = "room that is not used is given back at once"]
 pub struct Reservation(Held);
+
+impl Reservation {
+    /// For a write that no caller waits for. It does not start a commit of its own right away, behind which the next write would queue.
+    pub fn deferred(self) -> Self {
+        Self(Held { is_urgent: false, ..self.0 })
+    }
+}
 
 impl Committer {
     /// Starts a committer on a thread of its own.
@@ -125,7 +134,12 @@ impl Committer {
         shared.admit(purpose)?;
         let permit = shared.bytes_left.clone().acquire_many_owned(shared.cap(bytes)).await;
         let bytes = permit.map_err(|_| shared.why_closed())?;
-        Ok(Reservation(Held { bytes: Some(bytes), upkeep: None, has_data: purpose == Purpose::Data }))
+        Ok(Reservation(Held {
+            bytes: Some(bytes),
+            upkeep: None,
+            has_data: purpose == Purpose::Data,
+            is_urgent: true,
+        }))
     }
 
     /// Waits for a place in the queue for upkeep: removals, and the node's own small records. Upkeep is accepted even while the queue
@@ -133,7 +147,7 @@ impl Committer {
     pub async fn reserve_control(&self) -> Reservation {
         let upkeep = self.0.shared.upkeep_left.clone().acquire_owned().await;
         // A broken engine has no places, and the submit reports that.
-        Reservation(Held { upkeep: upkeep.ok(), ..Held::default() })
+        Reservation(Held { upkeep: upkeep.ok(), is_urgent: true, ..Held::default() })
     }
 
     /// Queues changes that become durable together, all or none. They have their place in the order of the queue
@@ -159,7 +173,7 @@ impl Committer {
     /// When a batch that the barrier shares has failed, or the committer has ended.
     #[must_use]
     pub fn barrier(&self) -> Submitted {
-        self.push(Vec::new(), &[], Held::default())
+        self.push(Vec::new(), &[], Held { is_urgent: true, ..Held::default() })
     }
 
     /// Whether the engine takes no more writes, so that only a new start of the process helps. Reads may go on.
@@ -235,11 +249,11 @@ impl Committer {
         if queue.ending {
             return Submitted::completed(Err(shared.why_closed()));
         }
+        let needs_timer = !held.is_urgent && !std::mem::replace(&mut queue.has_timer, true);
         let submitted = queue.push(changes, log, held);
-        let idle = std::mem::replace(&mut queue.idle, false);
-        drop(queue);
-        if idle {
-            shared.filled.notify_one();
+        shared.wake_if_due(queue);
+        if needs_timer {
+            tokio::spawn(shared.clone().end_deferral());
         }
         submitted
     }
@@ -303,6 +317,22 @@ impl Shared {
     fn end(&self) {
         self.queue.lock().ending = true;
         self.filled.notify_one();
+    }
+
+    fn wake_if_due(&self, mut queue: MutexGuard<'_, Queue>) {
+        let idle = queue.is_due() && std::mem::replace(&mut queue.idle, false);
+        drop(queue);
+        if idle {
+            self.filled.notify_one();
+        }
+    }
+
+    async fn end_deferral(self: Arc<Self>) {
+        tokio::time::sleep(DEFERRAL_MAX).await;
+        let mut queue = self.queue.lock();
+        queue.has_timer = false;
+        queue.make_urgent();
+        self.wake_if_due(queue);
     }
 
     /// The next batch, once there is one; `None`: the queue is empty and takes no more.

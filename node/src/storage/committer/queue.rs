@@ -35,6 +35,8 @@ pub(super) struct Held {
     pub(super) upkeep: Option<OwnedSemaphorePermit>,
     /// Whether one of the submits was admitted as new data.
     pub(super) has_data: bool,
+    /// Whether one of the submits is awaited. Until then the batch may wait for more changes.
+    pub(super) is_urgent: bool,
 }
 
 #[derive(Default)]
@@ -42,6 +44,8 @@ pub(super) struct Queue {
     batches: VecDeque<Batch>,
     /// The committer waits to be woken.
     pub(super) idle: bool,
+    /// A timer will make the last batch urgent.
+    pub(super) has_timer: bool,
     /// No more changes are taken; the committer ends when the queue is empty.
     pub(super) ending: bool,
 }
@@ -76,8 +80,20 @@ impl Queue {
 
     /// Whether the committer has nothing to do. Then it has to wait, and is woken.
     pub(super) fn is_idle(&mut self) -> bool {
-        self.idle = self.batches.is_empty() && !self.ending;
+        self.idle = !self.is_due() && !self.ending;
         self.idle
+    }
+
+    /// Whether the first batch is to be committed now.
+    pub(super) fn is_due(&self) -> bool {
+        self.batches.len() > 1
+            || self.batches.front().is_some_and(|batch| batch.held.is_urgent || !batch.has_room())
+    }
+
+    pub(super) fn make_urgent(&mut self) {
+        if let Some(batch) = self.batches.back_mut() {
+            batch.held.is_urgent = true;
+        }
     }
 
     pub(super) fn pop(&mut self) -> Option<Batch> {
@@ -99,6 +115,7 @@ impl Batch {
 impl Held {
     fn add(&mut self, more: Self) {
         self.has_data |= more.has_data;
+        self.is_urgent |= more.is_urgent;
         for (held, more) in [(&mut self.bytes, more.bytes), (&mut self.upkeep, more.upkeep)] {
             match (held, more) {
                 (Some(held), Some(more)) => held.merge(more),

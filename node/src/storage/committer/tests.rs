@@ -314,3 +314,18 @@ async fn in_simulation_commits_take_the_time_told_and_gather_batches() {
     committer.close().await;
     last.await.unwrap();
 }
+
+#[tokio::test(start_paused = true)]
+async fn deferred_write_shares_the_next_commit_or_commits_after_a_delay() {
+    let (engine, permit) = gated();
+    let committer = Committer::inline(engine.clone(), &Limits::default(), Duration::ZERO, |_, _| {});
+    let defer = async |key| committer.submit([put(key, "1")], committer.reserve(1).await.unwrap().deferred());
+    (0..3).for_each(|_| permit.send(()).unwrap());
+    let mut deferred = defer("a").await;
+    tokio::time::sleep(DEFERRAL_MAX / 2).await;
+    assert!(is_pending(&mut deferred));
+    submit(&committer, put("b", "1")).await.await.unwrap();
+    assert!(!is_pending(&mut deferred));
+    defer("c").await.await.unwrap();
+    assert_eq!(*engine.batches.lock(), [2, 1]);
+}
