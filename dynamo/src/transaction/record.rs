@@ -65,6 +65,15 @@ impl Record {
         mine.items.iter().map(|item| &item.key).filter(|key| !comes(key)).cloned().collect()
     }
 
+    /// Whether the batch before a proposal was accepted here, in the same ballot. The leader knows that only of the replicas that answered
+    /// first, and sends the objects of that batch to all others.
+    #[must_use]
+    pub fn has_previous(&self, proposal: &Proposal) -> bool {
+        self.accepted
+            .as_ref()
+            .is_some_and(|mine| mine.ballot == proposal.ballot && Some(mine.id) == proposal.previous)
+    }
+
     /// Accepts a batch. Returns what is to be merged into the data in the same commit: what was decided before it.
     ///
     /// # Errors
@@ -82,7 +91,10 @@ impl Record {
         let mine = self.accepted.as_ref().filter(|mine| mine.is_decided_by(&proposal)).map(|mine| mine.id);
         let mut merged = mine.map(|mine| self.decide(mine)).unwrap_or_default();
         let keys = proposal.before.iter().map(Item::without_object).collect();
-        let sent = std::mem::replace(&mut proposal.before, keys);
+        let mut sent = std::mem::replace(&mut proposal.before, keys);
+        if self.has_previous(&proposal) {
+            sent.clear();
+        }
         // What the leader has sent is the newer state of a key.
         merged.retain(|item| sent.iter().all(|sent| sent.key != item.key || sent.object.is_empty()));
         merged.extend(sent.into_iter().filter(|item| !item.object.is_empty()));

@@ -145,7 +145,11 @@ impl Replica {
                 self.announced_flushes().wait(keys.iter().map(key_of)).await;
                 // What the batch before it wrote is part of what the keys hold.
                 let before = proposal.before.iter().filter(|item| !item.object.is_empty());
-                let before: Vec<Item> = before.cloned().collect();
+                let mut before: Vec<Item> = before.cloned().collect();
+                // Should a failed commit take that batch back, `Record::accept` still merges these objects.
+                if !before.is_empty() && self.records.look(slot, |record| record.has_previous(&proposal))? {
+                    before.clear();
+                }
                 if let Some(previous) = proposal.previous
                     && (!before.is_empty() || self.records.may_be_undecided(slot))
                 {

@@ -52,7 +52,9 @@ impl Node {
                 }
                 let applied = proposal.previous.map(|id| self.record.decide(id)).unwrap_or_default();
                 self.merge(applied);
-                self.merge(proposal.before.clone());
+                if !self.record.has_previous(&proposal) {
+                    self.merge(proposal.before.clone());
+                }
                 let holds = |(key, hash): &(Bytes, u64)| known(key_of(key), &self.data[key_of(key)]).hash == *hash;
                 if !keys.iter().all(holds) && bug != Some(Bug::DifferenceIgnored) {
                     return Some(Answer::Differs);
