@@ -6,8 +6,11 @@ use std::collections::HashMap;
 use std::ops::Range;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// A page is split beyond so many bytes, unless it holds one thing only.
+/// A larger page is split, unless it has a single entry. The size is not part of the format.
 const PAGE_BYTES_MAX: usize = 4 << 10;
+/// The limit after an insertion in the middle of a page, which rewrites all of it. Pages of lists and streams grow at an end and stay large,
+/// because a trim can free only a limited number of pages.
+pub(super) const SMALL_PAGE_BYTES_MAX: usize = 2 << 10;
 /// A page above others is split only if it has so many of them: their keys can be long, and a tree that splits in ones never ends.
 const CHILDREN_MIN: usize = 4;
 /// What an entry takes, about.
@@ -213,8 +216,11 @@ impl Node {
                 let child = &mut children[at];
                 let grown_at = child.load(pages)?.put(place, entry, replaces, pages)?;
                 (child.count, child.is_changed) = (child.count + u64::from(!replaces), true);
-                let node = child.node.as_mut();
-                let Some((least, right)) = node.and_then(|node| node.split(grown_at, PAGE_BYTES_MAX)) else {
+                let split = |node: &mut Box<Self>| {
+                    let is_small = !replaces && node.is_in_middle(grown_at);
+                    node.split(grown_at, if is_small { SMALL_PAGE_BYTES_MAX } else { PAGE_BYTES_MAX })
+                };
+                let Some((least, right)) = child.node.as_mut().and_then(split) else {
                     return Ok(at);
                 };
                 let right = Child::of(right, least);
@@ -224,6 +230,15 @@ impl Node {
                 Ok(at + 1)
             }
         }
+    }
+
+    /// Whether an index is neither the first nor the last.
+    fn is_in_middle(&self, at: usize) -> bool {
+        let items = match &self.items {
+            Items::Leaf(entries) => entries.len(),
+            Items::Inner(_, children) => children.len(),
+        };
+        at > 0 && at + 1 < items
     }
 
     /// Takes the second part away if it is too large, with the least key of that. What grows at an end only leaves full pages

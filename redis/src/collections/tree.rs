@@ -4,11 +4,11 @@
 //! are split when they are full and go when they are empty; they are never merged or balanced. (Bayer and McCreight,
 //! "Organization and Maintenance of Large Ordered Indexes", 1972; with counts as in Knuth, vol. 3, § 6.2.3.)
 
-use super::node::{Entry, Missing, Node, Page, Pages, hash};
+use super::node::{Entry, Missing, Node, Page, Pages, SMALL_PAGE_BYTES_MAX, hash};
 use bytes::Bytes;
 use std::ops::Range;
 
-/// The first page is split beyond so many bytes. It is written with each change, and small collections have no other.
+/// A collection is a single page up to this size, so that `HSCAN` and the like return it in one reply, as Redis does.
 const ROOT_BYTES_MAX: usize = 8 << 10;
 
 /// What has to be stored of a tree.
@@ -133,7 +133,8 @@ impl Tree {
     fn put(&mut self, place: u64, entry: &Entry, replaces: bool) -> Result<(), Missing> {
         let grown_at = self.root.put(place, entry, replaces, &mut self.given)?;
         if !self.is_flat {
-            self.root.split_root(grown_at, ROOT_BYTES_MAX);
+            let bytes_max = if self.is_leaf() { ROOT_BYTES_MAX } else { SMALL_PAGE_BYTES_MAX };
+            self.root.split_root(grown_at, bytes_max);
         }
         Ok(())
     }
@@ -261,6 +262,19 @@ mod tests {
         let mut value = value.to_string().into_bytes();
         value.resize(value.len() + length, b'.');
         Entry { key: Bytes::copy_from_slice(key), value: value.into() }
+    }
+
+    #[test]
+    fn appended_pages_are_large_and_stay_whole_when_updated_in_order() {
+        let mut stored = Stored::default();
+        stored.with(|tree| (0..10_000).try_for_each(|number| tree.push(&entry(b"", number, 20))));
+        let appended = stored.pages.len();
+        assert!(appended < 10_000 * 26 / 3500, "{appended} pages");
+        // The first page was the root, and is larger than a page may be after an update.
+        for number in 1000..10_000 {
+            stored.with(|tree| tree.replace(number as u64, &entry(b"", number, 20)));
+        }
+        assert_eq!(stored.pages.len(), appended);
     }
 
     #[derive(Clone, Debug)]
