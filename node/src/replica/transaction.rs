@@ -305,7 +305,8 @@ impl Replica {
         batch.items.into_iter().chain(batch.before).map(|item| item.key).collect()
     }
 
-    fn token_of(&self, key: &[u8]) -> Token {
+    /// The token of a key in the current ring.
+    pub(crate) fn token_of(&self, key: &[u8]) -> Token {
         self.ring.look(|installed| installed.view.token(key)).unwrap_or_default()
     }
 

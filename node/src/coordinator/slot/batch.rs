@@ -16,14 +16,13 @@ use crate::fault_injection;
 use crate::replica::{Replica, ReplicaError};
 use crate::storage::Work;
 use annulus_proto::v1::attempt::Outcome;
-use annulus_redis::collections::{is_page, named_by};
 use annulus_redis::store::{
     Objects, Ran, RequestError, Snapshot, WRITTEN_BYTES_MAX, commit_record, held_too_much,
 };
 use bytes::Bytes;
 use dynamo::dating::Dating;
 use dynamo::hlc::{Clock, Hlc};
-use dynamo::object::{Actor, Change, Object, Payload, Value};
+use dynamo::object::{Actor, By, Change, Object, Payload, Value};
 use dynamo::token::slot;
 use dynamo::transaction::{BallotNumber, Condition, Item};
 use std::collections::{BTreeMap, BTreeSet};
@@ -266,15 +265,8 @@ impl Coordinator {
                     }
                 }
                 Body::Program(program) => {
-                    // What it needs of a large collection it reads from storage as it runs.
-                    run.copies.forget_page_bytes();
                     let by = self.parts.replica.by_transaction(leader.actor(), &mut run.clock, run.newest);
-                    self.run_program(
-                        program,
-                        &keys,
-                        Snapshot { objects: run.copies.clone(), slot: Some(home), by },
-                    )
-                    .await
+                    self.run_program(program, &run.copies, by).await
                 }
             };
             let mut more = match ran {
@@ -314,17 +306,17 @@ impl Coordinator {
         }
     }
 
-    /// Runs a program over some keys. It cannot prefetch the pages of their collections, so on a slow disk it runs on another thread.
-    async fn run_program(&self, program: &Bytes, keys: &[Bytes], snapshot: Snapshot) -> Ran {
-        let reader = self.parts.replica.reader();
-        let has_pages = |key: &Bytes| {
-            is_page(key) || snapshot.objects.get(key).is_some_and(|object| named_by(&object).next().is_some())
-        };
-        if !reader.is_slow() || !keys.iter().any(has_pages) {
-            return self.parts.programs.run(program, &snapshot);
+    /// Runs a program. It reads the pages of collections as it goes, so if one might wait for the disk, it runs again on another thread.
+    async fn run_program(&self, program: &Bytes, copies: &Arc<Copies>, by: By) -> Ran {
+        let snapshot = Snapshot { objects: copies.clone(), slot: Some(copies.home), by };
+        copies.begin_program(false);
+        let ran = self.parts.programs.run(program, &snapshot);
+        if !copies.has_skipped_pages() {
+            return ran;
         }
+        copies.begin_program(true);
         let (programs, program) = (self.parts.programs.clone(), program.clone());
-        reader.run(Work::Transaction, move |_| programs.run(&program, &snapshot)).await
+        self.parts.replica.reader().run(Work::Transaction, move |_| programs.run(&program, &snapshot)).await
     }
 
     /// What each kind of change does to an object is in `dynamo::object::change`.

@@ -19,7 +19,7 @@ use dynamo::transaction::OwnCopy;
 use parking_lot::Mutex;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 /// What was read of keys, and then what the transactions of the batch have written.
 pub(super) struct Copies {
@@ -31,6 +31,9 @@ pub(super) struct Copies {
     pub(super) actors: Mutex<HashMap<u16, Actor>>,
     /// Of the pages that the transaction which runs now has found at this node.
     page_bytes: AtomicUsize,
+    /// Whether that transaction runs on a thread that may wait for the disk.
+    may_block: AtomicBool,
+    has_skipped_pages: AtomicBool,
     /// The databases of other keys whose flush times were used, such as the source of a transfer.
     other_databases: Mutex<BTreeSet<Database>>,
     /// The time before anything was read.
@@ -46,6 +49,8 @@ impl Copies {
             objects: Mutex::default(),
             actors: Mutex::default(),
             page_bytes: AtomicUsize::new(0),
+            may_block: AtomicBool::new(false),
+            has_skipped_pages: AtomicBool::new(false),
             other_databases: Mutex::default(),
         }
     }
@@ -73,9 +78,16 @@ impl Copies {
         databases.any(|database| self.replica.last_flush(database) > flushes)
     }
 
-    /// The next transaction may read as many pages as the one before.
-    pub(super) fn forget_page_bytes(&self) {
+    /// Resets the count of pages before a program runs. `may_block`: its thread may wait for the disk.
+    pub(super) fn begin_program(&self, may_block: bool) {
         self.page_bytes.store(0, Ordering::Relaxed);
+        self.may_block.store(may_block, Ordering::Relaxed);
+        self.has_skipped_pages.store(false, Ordering::Relaxed);
+    }
+
+    /// Whether the program was denied a page that it would have had to wait for. Its result is then void.
+    pub(super) fn has_skipped_pages(&self) -> bool {
+        self.has_skipped_pages.load(Ordering::Relaxed)
     }
 
     /// Whether a key is a page of the home slot that is as good as any other copy, if it is the one that its collection names.
@@ -98,6 +110,11 @@ impl Objects for Copies {
         let is_local = self.is_local_page(key) || (fault_injection::is("guess-kept") && slot(key) != self.home);
         if known.is_some() || !is_local || self.has_read_too_much() {
             return known;
+        }
+        if !self.may_block.load(Ordering::Relaxed) && self.replica.needs_prefetch(self.replica.token_of(key), key)
+        {
+            self.has_skipped_pages.store(true, Ordering::Relaxed);
+            return None;
         }
         let (_, page) = self.own(key).ok()?;
         self.page_bytes.fetch_add(page.encoded_len(), Ordering::Relaxed);
