@@ -13,6 +13,7 @@ use dynamo::preference::MemberIndex;
 use dynamo::ring::{PendingReplicas, Phase, RingView};
 use dynamo::token::slot;
 use dynamo::transaction::{BallotNumber, BatchId, Condition, Item, Proposal, Record};
+use futures::StreamExt;
 use futures::future::join_all;
 use redis::aio::MultiplexedConnection;
 use redis::{AsyncCommands, RedisResult, cmd, pipe};
@@ -140,6 +141,41 @@ async fn a_script_that_needs_another_slot_only_in_its_first_execution_commits() 
         return redis.call('INCR', KEYS[1])";
     let reply = cmd("EVAL").arg(script).arg(2).arg(&key).arg(&newer).arg(&other).query_async(&mut client).await;
     assert_eq!(reply, Ok(2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn script_does_not_fail_on_an_unavailable_slot_that_it_only_guessed() {
+    let ring = started().await;
+    let down = |key: &String| replicas(&ring, key).into_iter().filter(|&node| node >= 3).count();
+    let keys = || (0..).map(|number| format!("key{number}"));
+    let [home, flag] = keys().filter(|key| down(key) == 0).take(2).collect::<Vec<_>>().try_into().unwrap();
+    let unavailable = keys().find(|key| down(key) == 2).unwrap();
+    let mut client = ring.client(0).await;
+    client.set::<_, _, ()>(&flag, 1).await.unwrap();
+    ring.network.cut.send_replace((0..3).flat_map(|up| [[up, 3], [3, up], [up, 4], [4, up]]).collect());
+    sleep(Duration::from_secs(3)).await;
+    // The first execution takes the flag for absent.
+    let script = "if not redis.call('GET', ARGV[1]) then redis.call('INCR', ARGV[2]) end
+        return redis.call('INCR', KEYS[1])";
+    let mut eval = cmd("EVAL");
+    eval.arg(script).arg(1).arg(&home).arg(&flag).arg(&unavailable);
+    assert_eq!(eval.query_async(&mut client).await, Ok(1));
+    client.del::<_, ()>(&flag).await.unwrap();
+    assert!(eval.exec_async(&mut client).await.is_err(), "now it needs the slot");
+    assert_eq!(client.get(&home).await, Ok(1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn large_exec_publishes_an_event_for_each_command() {
+    let ring = started().await;
+    let (mut client, mut subscriber) = (ring.client(0).await, ring.subscriber(0).await);
+    ask::<()>(&mut client, "CONFIG SET notify-keyspace-events EA").await;
+    subscriber.subscribe("__keyevent@0__:incrby").await.unwrap();
+    // The events have more than 1 MiB.
+    let keys: Vec<String> = (0..60).map(|number| format!("{number}:{}", "k".repeat(20_000))).collect();
+    increment_all(client, keys.clone()).await.unwrap();
+    let events = subscriber.on_message().take_until(sleep(Duration::from_secs(5)));
+    assert_eq!(events.count().await, keys.len());
 }
 
 /// Stores an undecided intent that writes a key, at its replicas. Its own slot is the home slot of another attempt, in the first ballot.

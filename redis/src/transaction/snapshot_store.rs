@@ -31,8 +31,11 @@ use xxhash_rust::xxh3::xxh3_64;
 
 /// Most keys that are found out about in one run.
 pub(crate) const GUESSES_MAX: usize = 1000;
-/// Most bytes of events of keys that one transaction tells; there are none of what it does after them.
+/// Maximum size of the keyspace events of a transaction. Further events are dropped.
 const EVENTS_BYTES_MAX: usize = 1 << 20;
+/// Up to this many events may be larger in total, so that an atomic `EXEC` on long keys loses none.
+const FIRST_EVENTS: usize = 10_000;
+const FIRST_EVENTS_BYTES_MAX: usize = 8 << 20;
 
 /// A transaction's view of the store; clones share it.
 #[derive(Clone)]
@@ -156,7 +159,7 @@ impl SnapshotStore {
     /// has left of a key that is named as it is stored: whether that is there; `None`: it has not written the key.
     pub(crate) fn note_events(&self, make: impl FnOnce(&dyn Fn(&Bytes) -> Option<bool>) -> Vec<KeyEvent>) {
         let mut state = self.0.state.lock();
-        if !state.tells_events || state.replaced.is_empty() || state.event_bytes > EVENTS_BYTES_MAX {
+        if !state.tells_events || state.replaced.is_empty() || state.has_too_many_events() {
             return;
         }
         let written: HashSet<&Bytes> = state.replaced.iter().map(|(key, _)| key).collect();
@@ -166,7 +169,7 @@ impl SnapshotStore {
         let told = take(&mut state.told);
         for event in events.into_iter().chain(told) {
             state.event_bytes += event.encoded_len();
-            if state.event_bytes > EVENTS_BYTES_MAX {
+            if state.has_too_many_events() {
                 return;
             }
             state.effects.events.push(event);
@@ -251,6 +254,11 @@ impl ProgramEffects {
 }
 
 impl State {
+    fn has_too_many_events(&self) -> bool {
+        let is_first = self.effects.events.len() < FIRST_EVENTS;
+        self.event_bytes > if is_first { FIRST_EVENTS_BYTES_MAX } else { EVENTS_BYTES_MAX }
+    }
+
     fn object(&mut self, key: &Bytes) -> &Object {
         if !self.objects.contains_key(key) {
             let object = self.before.get(key).unwrap_or_else(|| {

@@ -286,8 +286,9 @@ impl Coordinator {
                 let why = String::from("parts of a collection are missing at too many nodes");
                 return Ok(Err(RequestError::Storage(why).into()));
             }
-            self.parts.replica.prefetch(more.iter().filter(|key| slot(key) == home)).await;
             // That others than the first are needed is a guess.
+            more.extract_if(more.len().min(1).., |key| request.failed_slots.contains(&slot(key))).for_each(drop);
+            self.parts.replica.prefetch(more.iter().filter(|key| slot(key) == home)).await;
             if self.check_held(home, &[&keys[..], &more[..]].concat()).is_err() {
                 more.truncate(1);
             }
@@ -299,6 +300,11 @@ impl Coordinator {
                 Err(BallotError::Blocked(Blocked::TooLarge)) if more.len() > 1 => {
                     more.truncate(1);
                     run.read(leader, locks, more.iter().cloned().collect()).await?;
+                }
+                Err(BallotError::Blocked(Blocked::By { slots, error: Some(_) }))
+                    if request.may_avoid(&slots, &more) =>
+                {
+                    return Err(BallotError::Blocked(Blocked::retry(slots)));
                 }
                 read => read?,
             }

@@ -54,6 +54,8 @@ pub(super) struct QueuedTransaction {
     pub(super) transaction: Transaction,
     /// The other slots that it has named or asked for.
     pub(super) other_slots: BTreeSet<u16>,
+    /// Slots that have failed it. Their keys are no longer read on a guess.
+    pub(super) failed_slots: BTreeSet<u16>,
     /// When it arrived, in milliseconds since 1970.
     pub(super) since_ms: u64,
     /// When it stops waiting for other slots, early enough to report that nothing was written. Each slot [adds](time_for) to it.
@@ -92,6 +94,17 @@ impl QueuedTransaction {
     fn reply(self, reply: Reply) {
         // The client may have stopped waiting.
         let _ = self.reply_tx.send(reply);
+    }
+
+    /// Records that some slots have failed to read keys, of which only the first is certainly needed. Returns whether the transaction may
+    /// succeed without these slots.
+    pub(super) fn may_avoid(&mut self, slots: &BTreeSet<u16>, keys: &[Bytes]) -> bool {
+        if self.failed_slots.is_superset(slots) || keys.first().is_some_and(|key| slots.contains(&slot(key))) {
+            return false;
+        }
+        self.other_slots.retain(|slot| !slots.contains(slot));
+        self.failed_slots.extend(slots);
+        true
     }
 
     fn backoff(&self) -> Duration {
@@ -138,6 +151,7 @@ impl Coordinator {
         let request = QueuedTransaction {
             held_bytes: self.check_held(home, &keys)?,
             other_slots: keys.iter().map(|key| slot(key)).filter(|&slot| slot != home).collect(),
+            failed_slots: BTreeSet::new(),
             keys,
             transaction,
             since_ms: replica.now_ms(),
