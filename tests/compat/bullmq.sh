@@ -21,38 +21,51 @@ if [ "${1:-}" = install ]; then
   npm install --no-audit --no-fund --ignore-scripts --legacy-peer-deps
   TS_NODE_TRANSPILE_ONLY=true npm run generate:raw:scripts
   npm run transform:commands
+  npx tsc -p tsconfig-cjs.json --noCheck
   exec touch "installed-$version"
 fi
 
-# Some tests connect to port 6379 whatever they are told, so they get a network of their own.
-if [ -z "${IN_NAMESPACE:-}" ]; then IN_NAMESPACE=1 exec unshare --map-root-user --net "$0" "$@"; fi
-ip link set lo up
-work=$(mktemp -d)
-"$ANNULUS_NODE" dev --nodes 3 --resp-port 6379 --dir "$work/ring" >"$work/ring.log" 2>&1 &
-ring=$!
-trap 'kill "$ring" 2>/dev/null || true; wait "$ring" || true; rm -rf "$work"' EXIT
-until grep -qs '^ready' "$work/ring.log"; do
-  kill -0 "$ring" 2>/dev/null || { cat "$work/ring.log" >&2; exit 1; }
-  sleep 0.1
-done
+# ring PREFIX NAME [ARGUMENT...]: runs tests against a new ring, and reports to NAME.json and NAME.log.
+if [ "${1:-}" = ring ]; then
+  ip link set lo up
+  work=$(mktemp -d)
+  "$ANNULUS_NODE" dev --nodes 3 --resp-port 6379 --dir "$work/ring" >"$work/ring.log" 2>&1 &
+  ring=$!
+  trap 'kill "$ring" 2>/dev/null || true; wait "$ring" || true; rm -rf "$work"' EXIT
+  until grep -qs '^ready' "$work/ring.log"; do
+    kill -0 "$ring" 2>/dev/null || { cat "$work/ring.log" >&2; exit 1; }
+    sleep 0.1
+  done
+  cd "$source"
+  rm -f "$3.json"
+  # Many tests depend on timing, so each gets three tries.
+  BULLMQ_TEST_PREFIX=$2 REDIS_HOST=127.0.0.1 npx vitest run --no-file-parallelism --retry 2 --reporter verbose --reporter json \
+    --outputFile "$3.json" "${@:4}" >"$3.log" 2>&1 || true
+  exit
+fi
 
-cd "$source"
-rm -f tagged.json default.json
-# Many tests depend on timing, so each gets three tries.
-run() {
-  BULLMQ_TEST_PREFIX=$1 REDIS_HOST=127.0.0.1 npx vitest run --no-file-parallelism --retry 2 --reporter verbose --reporter json \
-    --outputFile "$2.json" "${@:3}" >"$2.log" 2>&1 || true
+# Some tests connect to port 6379 whatever they are told, so they get a network of their own.
+run() { unshare --map-root-user --net "$0" ring "$@"; }
+
+# Prints the names of the tests that have passed in any of these runs.
+passed() {
+  (cd "$source" && node -e 'for (const name of process.argv.slice(1))
+    for (const test of require("./" + name + ".json").testResults.flatMap((file) => file.assertionResults))
+      if (test.status === "passed") console.log(test.fullName);' "$@") | sort -u
 }
+
 run '{bull}' tagged "$@"
 run bull default "$@"
-# shellcheck disable=SC2016 # The template strings are JavaScript's.
-node -e 'const passed = (name) => {
-    const report = require(`./${name}.json`);
-    console.log(`bullmq, ${name} prefix: ${report.numPassedTests} passed, ${report.numFailedTests} failed; see ${process.cwd()}/${name}.log`);
-    const tests = report.testResults.flatMap((file) => file.assertionResults);
-    return new Set(tests.filter((test) => test.status === "passed").map((test) => test.fullName));
-  };
-  const [tagged, plain] = ["tagged", "default"].map(passed);
-  const missing = [...tagged].filter((test) => !plain.has(test));
-  missing.forEach((test) => console.log(`passes only with {bull}: ${test}`));
-  process.exit(missing.length > 0 || tagged.size === 0 ? 1 : 0);'
+tagged=$(passed tagged)
+default=$(passed default)
+echo "bullmq: $(grep -c . <<<"$tagged") tests passed with {bull}, $(grep -c . <<<"$default") with the default prefix; see $source/*.log"
+[ -n "$tagged" ]
+missing=$(comm -23 <(echo "$tagged") <(echo "$default"))
+# A test that times out leaves requests in flight, which can delay the tests after it.
+if [ -n "$missing" ]; then
+  # shellcheck disable=SC2001,SC2016 # It escapes the characters that are special in a regular expression.
+  run bull again "$@" -t "$(sed 's/[][\.*+?^$(){}|]/\\&/g' <<<"$missing" | paste -sd '|')"
+  default=$(passed default again)
+  missing=$(comm -23 <(echo "$tagged") <(echo "$default"))
+fi
+[ -z "$missing" ] || { printf 'These pass only with {bull}:\n%s\n' "$missing"; exit 1; }
