@@ -33,9 +33,6 @@ pub enum Work {
 
 /// Bounds of the number of threads for lookups. Each takes up to 2 MiB, so there is one for each MiB of the object cache.
 const LOOKUP_THREADS: (usize, usize) = (8, 64);
-/// The niceness that lookup threads add to that of the node: each gets a tenth of the CPU time of a runtime thread.
-#[cfg(target_os = "linux")]
-const LOOKUP_NICENESS: i32 = 10;
 /// The most threads for each other kind of [`Work`].
 const OTHER_THREADS_MAX: usize = 4;
 
@@ -64,16 +61,10 @@ impl Reader {
     /// When a thread pool cannot be created.
     pub fn new(engine: Arc<dyn Engine>, object_cache_bytes: usize) -> Result<Self, EngineError> {
         let lookups = (object_cache_bytes >> 20).clamp(LOOKUP_THREADS.0, LOOKUP_THREADS.1);
-        let pool = |kind| {
-            let mut pool = Builder::new_current_thread();
-            match kind {
-                Work::Lookup => pool.max_blocking_threads(lookups).on_thread_start(lower_priority),
-                Work::Transaction | Work::Scan => pool.max_blocking_threads(OTHER_THREADS_MAX),
-            };
-            pool.thread_name("reader").build()
-        };
-        let kinds = [Work::Lookup, Work::Transaction, Work::Scan];
-        let pools = engine.simulated_read_time().is_none().then(|| kinds.into_iter().map(pool).collect());
+        let threads_max = [lookups, OTHER_THREADS_MAX, OTHER_THREADS_MAX];
+        let pool =
+            |threads| Builder::new_current_thread().max_blocking_threads(threads).thread_name("reader").build();
+        let pools = engine.simulated_read_time().is_none().then(|| threads_max.into_iter().map(pool).collect());
         let pools = pools.transpose().map_err(|error: std::io::Error| EngineError::Read(error.to_string()))?;
         Ok(Self(Arc::new(Shared { engine, score: AtomicU32::new(SCORE_MAX), pools })))
     }
@@ -143,14 +134,5 @@ impl Reader {
         bytes_max: usize,
     ) -> Result<Page, EngineError> {
         self.run(Work::Scan, move |engine| engine.scan(space, &range, items_max, bytes_max)).await
-    }
-}
-
-/// Lookup threads outnumber runtime threads. At the same priority, requests for cached keys would queue behind them for a CPU.
-fn lower_priority() {
-    // On other systems, the priority belongs to the whole process.
-    #[cfg(target_os = "linux")]
-    if let Err(error) = rustix::process::nice(LOOKUP_NICENESS) {
-        tracing::debug!(%error, "cannot lower the priority of a thread");
     }
 }
