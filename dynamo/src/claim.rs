@@ -1,28 +1,27 @@
-//! Claim: which member owns which partition, with the best balance that whole partitions allow and the least
-//! movement that this balance allows.
+//! The claim algorithm: assigns an owner to each partition, with the best balance that whole partitions allow and the minimum
+//! movement for that balance.
 //!
-//! Consistent hashing (Karger et al., STOC 1997) bounds movement only on average and balance only with many random
-//! tokens; jump hash (Lamping and Veach 2014) is exact but can only grow and shrink at one end. With equal partitions
-//! and an explicit assignment (Dynamo, `DeCandia` et al., SOSP 2007, §4.2 and strategy 3 of §6.2) both can be exact for
-//! any change, and the assignment can also keep the replicas of neighbouring partitions apart, as Riak's claim
-//! functions v3 and v4 do. What is promised, for any assignment to begin with:
+//! Consistent hashing (Karger et al., STOC 1997) bounds movement only on average, and needs many random tokens for balance. Jump
+//! hash (Lamping and Veach 2014) is exact, but can only grow and shrink at one end. With equal partitions and an explicit
+//! assignment (Dynamo, `DeCandia` et al., SOSP 2007, §4.2 and strategy 3 of §6.2), balance and movement can both be exact for any
+//! change. The assignment can also keep the replicas of neighbouring partitions apart, as Riak's claim functions v3 and v4 do.
+//! Starting from any assignment, the claim guarantees:
 //!
-//! * *Balance.* Every member owns its fair share of partitions, rounded down or up. The fair share follows from the
-//!   fair share of *replicas*: weights in proportion, but no member holds a partition twice, and every list spreads over
-//!   the zones (see [`crate::preference`]), so a zone with few members gives each of them more. Without zones, or
-//!   with zones alike, and with equal weights this is ⌊Q/S⌋ or ⌈Q/S⌉ for S members.
-//! * *Movement.* Exactly the least number of partitions change owner that this balance allows: what members are
-//!   missing, where the roundings are chosen so that little is missing. A joining member takes its share from the
-//!   others, and no other partition changes owner; when a member leaves, only its partitions move.
-//! * *Spacing.* Within that, any n consecutive partitions have n distinct owners (and as many zones as possible)
-//!   wherever that can be found, so that a preference list is just the next n owners and replicas are as even as
-//!   owners. Where it cannot be (as many members as replicas, or one more, after a scale in), the walk skips, and the
-//!   claim looks for the assignment with the least movement of replicas and then the most even load.
-//! * *Room.* Among equals, arrangements are preferred that leave room for the next change: n + 1 distinct owners in a
-//!   row, or in small clusters no two members that are always neighbours.
+//! * *Balance.* Every member owns its fair share of partitions, rounded down or up. That share is derived from the fair share of
+//!   *replicas*, which is proportional to weight, with two constraints: no member stores a partition twice, and every preference
+//!   list is spread over the zones (see [`crate::preference`]). The members of a small zone therefore get more each. With equal
+//!   weights, and with no zones or equal zones, each of S members owns ⌊Q/S⌋ or ⌈Q/S⌉ partitions.
+//! * *Movement.* The number of partitions that change owner is the minimum for this balance. It equals the members' total
+//!   deficit, and shares are rounded so as to minimise that deficit. A joining member takes its share from the others, and no
+//!   other partition changes owner. When a member leaves, only its partitions move.
+//! * *Spacing.* Subject to the above, any n consecutive partitions have n distinct owners, in as many zones as possible, if such
+//!   an arrangement can be found. A preference list is then simply the next n owners, and replicas are as balanced as owners.
+//!   This may be impossible after a scale-in to n or n + 1 members. Preference lists then skip partitions, and the claim
+//!   minimises first the replica moves and then the load imbalance.
+//! * *Headroom.* Among otherwise equal arrangements, the claim prefers those that make the next change easy: n + 1 distinct
+//!   owners in a row or, in small clusters, no two members that are always neighbours.
 //!
-//! The same input gives the same claim, on every machine: no clock, no hash map, and the only random numbers come
-//! from constant seeds.
+//! The claim is deterministic across machines: it uses no clock and no hash map, and its random numbers have constant seeds.
 
 mod board;
 mod crowding;
@@ -42,45 +41,46 @@ use problem::Problem;
 /// A member to which partitions may be assigned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Candidate {
-    /// Which member.
+    /// The member's index in the ring document.
     pub index: MemberIndex,
-    /// Share of the data relative to the others, at least 1; 1 unless members are unequal.
+    /// Share of the data relative to the other members; at least 1. Equal members all have weight 1.
     pub weight: u32,
     /// Failure domain, if known.
     pub zone: Zone,
 }
 
-/// New owners, and how good they are.
+/// The new owners, with measures of the assignment's quality.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Claim {
     /// Owner of each partition.
     pub owners: Vec<MemberIndex>,
-    /// Partitions that get another owner than today's, those that have none today included.
+    /// Number of partitions that change owner, including those that had no owner.
     pub moved: usize,
-    /// The least that `moved` can be with balance this good. Always equal to it.
+    /// The minimum of `moved` for this balance. The two are always equal.
     pub moved_min: usize,
-    /// Replica moves: for each partition the members that are in its new list and not in today's. Each has to receive a
-    /// copy of the partition; leaving a list costs nothing.
+    /// Number of replica moves: over all partitions, the members that are in the new list but not in the current one. Each of
+    /// them must receive a copy of the partition. Removing a member from a list costs nothing.
     pub replica_moves: usize,
-    /// The least that any placement with balance this good would take: what a scale's bytes are measured against.
+    /// Lower bound on `replica_moves` for any equally balanced placement. The bytes that a scale operation moves are compared to
+    /// it.
     pub replica_moves_min: usize,
-    /// Partitions whose preference list is not simply the next n owners, because these are not distinct members or
-    /// not in zones as different as possible.
+    /// Number of partitions whose preference list is not simply the next n owners, because those are not distinct or are not
+    /// spread over as many zones as possible.
     pub spacing_violations: usize,
 }
 
-/// Seeds of the arrangements that are tried, one after the other until one is perfect or no better than the one
-/// before. The best is kept.
+/// Maximum number of seeds to try. The search stops when an arrangement is perfect or no better than the previous one, and keeps
+/// the best.
 const SEEDS: u64 = 4;
 
-/// Claims partitions for `members`, from today's preference lists.
+/// Assigns partitions to `members`, starting from the current preference lists.
 ///
-/// `lists` holds today's list of each partition, with its owner at the head; an empty one says that there is none, as everywhere for a
-/// new ring. Those who are not among `members` are leaving. Any lists will do, such as those of a rebalance broken off half way: where
-/// there is a choice, members that a list names already are preferred.
+/// `lists` has the current list of each partition, owner first. An empty list means that the partition is unassigned, as in a new
+/// ring. Listed members that are not in `members` are leaving. Any lists are valid input, including those of an interrupted
+/// rebalance. Where there is a choice, members that are already in a list are preferred.
 ///
-/// There is at least one member, each is named once and has a weight, and n is at least 1. With fewer members than n, every list names
-/// all.
+/// Requires at least one member, no duplicate members, non-zero weights, and n of at least 1. With fewer than n members, every
+/// list contains all of them.
 #[must_use]
 pub fn claim(lists: &[Vec<MemberIndex>], members: &[Candidate], n: usize) -> Claim {
     let problem = Problem::new(lists, members, n);

@@ -1,60 +1,63 @@
-//! Collecting what is dead: tombstones and expired values leave the disks, and what they replaced stays gone.
+//! Garbage collection of dead objects (tombstones and expired values), without resurrecting the values that they replaced.
 //!
-//! A replica that has forgotten a delete takes an older value for news. So a dead object may be forgotten only when no
-//! older value is left that could come: not on a disk, not in a hint, and not under way. Cassandra waits ten days
-//! (`gc_grace_seconds`) and hopes that a repair came in between, Riak three seconds; here nothing depends on a clock.
-//! One member leads all through the same stages, and an answer that is missing at any of them ends the attempt with
-//! nothing removed:
+//! A replica that has dropped a tombstone would accept an older value as new. A dead object may therefore be removed only when no
+//! older value can still arrive: none is on a disk, in a hint, or in flight. Cassandra waits ten days (`gc_grace_seconds`) and
+//! relies on a repair running in that time, and Riak waits three seconds. This protocol does not depend on time. One member
+//! coordinates all members through the following stages. If a response is missing at any stage, the attempt ends and nothing more
+//! is removed.
 //!
-//! 1. **Confirm.** Every member that holds the key has this very object, durably; no other member has anything of it.
-//!    From now on, reads of any replica return the dead object or something newer.
-//! 2. **Settle.** What was read or made before that may still be under way, as a write to a slow replica or a late
-//!    repair. Every member waits until everything it was at when asked has ended (a grace period, as in read-copy-update:
-//!    McKenney and Slingwine, 1998), and then until every other member has begun all that it had sent it.
-//! 3. **Settle again**, for what the receivers had begun.
-//! 4. **Check.** As the first stage, and nobody holds a hint that may be for the key: a hint is what becomes of a write
-//!    that did not arrive.
-//! 5. **Remove.** Each holder removes the object if it is still this one. A holder that misses this keeps a tombstone
-//!    more than the others, which does no harm: it comes back to them by anti-entropy and is collected another time.
+//! 1. **Confirm.** Every replica of the key has durably stored exactly this object, and no other member has a copy of the key.
+//!    From now on, a read of any replica returns the dead object or a newer one.
+//! 2. **Settle.** An older value that was read or written earlier may still be in flight, as a write to a slow replica or a late
+//!    read repair. Every member waits until all operations that were in progress when the request arrived have finished (a grace
+//!    period, as in read-copy-update: McKenney and Slingwine, 1998). It then waits until every other member has started to
+//!    process all requests that it sent.
+//! 3. **Settle again**, to wait for the operations that those receivers started.
+//! 4. **Check.** Repeats the first stage, and also checks that no member has a hint that may be for the key, because a write that
+//!    was not delivered becomes a hint.
+//! 5. **Remove.** Each replica removes the object if it is unchanged. A replica that misses this stage keeps the tombstone. That
+//!    is harmless: anti-entropy copies it back to the others, and a later attempt collects it.
 //!
-//! What living objects [note](crate::object::Object::notes) of writes of which nothing is left goes in the same way, while they change: for each
-//! such write, every holder says that it has replaced it, and so would any copy that comes.
+//! The [obsolete version vector entries](crate::object::Object::notes) of live objects are removed by the same protocol, even
+//! while the objects change. For each such entry, every replica confirms that it has replaced the entry's writes, and the stages
+//! ensure that the same holds for any copy that can still arrive.
 //!
-//! A member that is away, holder or not, keeps everything from being collected: it may hold a hint or an old copy.
+//! While any member is down, even one that is not a replica of the key, nothing is collected: it may have a hint or an old copy.
 
 use crate::preference::MemberIndex;
 use std::collections::BTreeSet;
 
-/// What all members are asked to do at a time.
+/// A stage of the protocol, which all members execute before the next one starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Stage {
-    /// Say which objects are not as described.
+    /// Report the objects that differ from the request's description.
     Confirm,
-    /// Wait for all that is under way.
+    /// Wait for all operations in flight.
     Settle,
-    /// Wait for what others had under way to here.
+    /// Wait for the operations that other members had in flight to this one.
     SettleAgain,
-    /// As `Confirm`, and say for which there may be hints.
+    /// Like `Confirm`, and also report the objects for which there may be hints.
     Check,
-    /// Remove the objects that are still as described.
+    /// Remove the objects that are unchanged.
     Remove,
-    /// Nothing: all is done.
+    /// The attempt has finished.
     Done,
 }
 
-/// One attempt to collect some dead objects.
+/// One attempt to garbage-collect a batch of dead objects.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Collection {
     members: BTreeSet<MemberIndex>,
     stage: Stage,
-    /// Who has not answered at this stage.
+    /// Members that have not responded in this stage.
     open: BTreeSet<MemberIndex>,
     /// Positions of the objects that no member has refused.
     left: BTreeSet<usize>,
 }
 
 impl Collection {
-    /// An attempt to collect `objects` objects, led through by one of the members: all that the ring has.
+    /// Starts an attempt to collect a batch of `objects` objects. `members` must be all members of the ring, including the
+    /// coordinator.
     #[must_use]
     pub fn new(members: impl IntoIterator<Item = MemberIndex>, objects: usize) -> Self {
         let members: BTreeSet<MemberIndex> = members.into_iter().collect();
@@ -63,26 +66,27 @@ impl Collection {
         Self { open: members.clone(), members, stage, left }
     }
 
-    /// The next question to members that have not answered.
+    /// Returns the stage to request from the members that have not responded.
     #[must_use]
     pub fn stage(&self) -> Stage {
         self.stage
     }
 
-    /// Who has not answered at this stage.
+    /// Returns the members that have not responded in this stage.
     pub fn open(&self) -> impl Iterator<Item = MemberIndex> {
         self.open.iter().copied()
     }
 
-    /// Positions of the objects that may still be collected, ascending; when all is done, of those that were.
+    /// Returns the positions of the objects that may still be collected, in ascending order. After the last stage, these are the
+    /// objects that were collected.
     pub fn left(&self) -> impl Iterator<Item = usize> {
         self.left.iter().copied()
     }
 
-    /// A member has done what the stage asks, but for the objects at these positions. The next stage begins when
-    /// nobody is open any more; it is about what is left.
+    /// Records that a member has completed the current stage, except for the objects at the positions in `refused`. When all
+    /// members have responded, the next stage starts with the remaining objects.
     ///
-    /// Answers to another stage, or of members that have answered, must not be given here.
+    /// The caller must not pass responses to another stage, or a second response from the same member.
     pub fn answered(&mut self, member: MemberIndex, refused: impl IntoIterator<Item = usize>) {
         if !self.open.remove(&member) {
             return;
@@ -115,9 +119,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_is_removed_that_anyone_refuses() {
+    fn object_is_not_removed_if_any_member_refuses() {
         let members = [1, 2, 3].map(MemberIndex);
-        // Every choice of refusals: of each member, each of two objects, and each stage that can refuse.
+        // All combinations of refusals: by each member, of each of two objects, in each stage that can refuse.
         for choice in 0..1u32 << 12 {
             let refuses =
                 |stage: usize, member: usize, object: usize| choice >> (stage * 6 + member * 2 + object) & 1 == 1;

@@ -1,31 +1,32 @@
-//! Timestamps that make a plain write take effect at one point in time, however often it is sent.
+//! Timestamps that make a plain write take effect at a single point in time, however often it is retried.
 //!
-//! The node that received a write from the client gives it one timestamp. If the outcome of an attempt is unknown, the write is repeated
-//! with the same timestamp, so a replica that has a later one knows that the write has been replaced.
+//! The node that receives a write from the client assigns it one timestamp. If the outcome of an attempt is unknown, the write is
+//! retried with the same timestamp, so a replica that has a later timestamp knows that the write has been superseded.
 //!
-//! That conclusion needs transactions to be [backdated](crate::object::Object::backdated): the result of `INCR` sorts directly after the
-//! value that it read, and not at the time of its execution. A plain write that the transaction did not see then sorts after the result
-//! instead of being lost beneath it. These are the "carstamps" of Burke, Cheng and Lloyd, "Gryff: Unifying Consensus and Shared
-//! Registers" (NSDI 2020), in one integer.
+//! This is only correct if transactions are [backdated](crate::object::Object::backdated): the result of `INCR` is timestamped
+//! just after the value that it read, not at the time of its execution. A plain write that the transaction did not see then sorts
+//! after the result, instead of being overwritten by it. These are the "carstamps" of Burke, Cheng and Lloyd, "Gryff: Unifying
+//! Consensus and Shared Registers" (NSDI 2020), packed into one integer.
 //!
-//! A write has a bounded *lifetime*. After that, no replica accepts its timestamp, transactions need not leave room for it, and the
-//! tombstones that would hide it may be removed.
+//! A write has a bounded *lifetime*. After that, no replica accepts its timestamp, transactions no longer need to sort before it,
+//! and the tombstones that would hide it may be removed.
 
 use crate::hlc::{Clock, Hlc, Span};
 
 /// How a replica chooses the timestamp of a plain write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Dating {
-    /// The replica takes one from its clock, within the span.
+    /// The replica takes a timestamp from its own clock, within the span.
     Within(Span),
-    /// The write has this timestamp. A replica with a later value refuses it, since that value may have been acknowledged before the write
-    /// began.
+    /// The write has this tentative timestamp. A replica with a later value refuses the write, because that value may have been
+    /// acknowledged before the write started.
     Proposed(Hlc),
-    /// The write has this timestamp, which is later than all that was acknowledged before it began. A later value has replaced it.
+    /// The write has this timestamp, which is later than every write that was acknowledged before it started. If a replica has a
+    /// later value, that value supersedes the write.
     Final(Hlc),
 }
 
-/// The timestamps of what a replica has of a key. Both are zero if it has nothing.
+/// The timestamps of a replica's copy of a key. Both are zero if it has no copy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stored {
     /// When the whole key was last replaced, deleted or flushed.
@@ -34,14 +35,14 @@ pub struct Stored {
     pub newest: Hlc,
 }
 
-/// What a replica does with a plain write.
+/// A replica's decision about a plain write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// It stores the value with this timestamp.
+    /// Store the value with this timestamp.
     Store(Hlc),
-    /// It keeps what it has, and the write succeeds: it was applied before, or a concurrent write has replaced it.
+    /// Keep the stored value and acknowledge the write: it was already applied, or a concurrent write has superseded it.
     Superseded,
-    /// It stores nothing. It would accept a timestamp just after this one.
+    /// Store nothing. The replica would accept a timestamp just after this one.
     Refuse(Hlc),
 }
 
@@ -52,7 +53,7 @@ impl Default for Dating {
 }
 
 impl Dating {
-    /// The timestamp of the write, unless the replica chooses it.
+    /// Returns the write's timestamp, or `None` if the replica chooses it.
     #[must_use]
     pub fn timestamp(self) -> Option<Hlc> {
         match self {
@@ -61,7 +62,7 @@ impl Dating {
         }
     }
 
-    /// Decides about a write by the replica's clock. The wall time is zero for a clock that is stopped.
+    /// Decides how to handle a write, using the replica's clock. Pass zero as `wall_ms` for a stopped clock.
     pub fn decide(self, clock: &mut Clock, wall_ms: u64, stored: Stored, lifetime_ms: u64) -> Verdict {
         let timestamp = match self {
             Self::Within(span) => {
@@ -90,7 +91,7 @@ mod tests {
     const NOW_MS: u64 = 1_750_000_000_000;
     const LIFETIME_MS: u64 = 6000;
 
-    /// A timestamp relative to now.
+    /// Returns a timestamp relative to `NOW_MS`.
     fn at(ms: i64) -> Hlc {
         Hlc::from_wall(NOW_MS.saturating_add_signed(ms))
     }

@@ -1,41 +1,41 @@
-//! Whether another member is to be sent requests, as one observer sees it. It is never told on, and never decides who
-//! owns what: a member that is routed around keeps its partitions.
+//! Failure detection: decides whether this node, the observer, should send requests to another member. The verdict is local. It
+//! is never gossiped and never affects ownership: a member that is bypassed keeps its partitions.
 //!
-//! Two signs count. *Silence*: nothing comes from it, not even a heartbeat. *Stalling*: a member that goes on sending
-//! heartbeats but answers no request, though it has some, is of no use either.
+//! There are two symptoms of failure. A *silent* member sends nothing, not even heartbeats. A *stalled* member still sends
+//! heartbeats, but responds to none of its outstanding requests.
 //!
-//! A member that owes no answer may be nearly silent. With such a one, silence counts from when something was asked.
+//! A member with no outstanding requests may send very few heartbeats, so its silence is measured from when a request is sent.
 //!
-//! Times are since any moment that the observer chooses.
+//! All times are relative to an origin that the observer chooses.
 
 use std::time::Duration;
 
-/// One observer's view of one member, from when a connection begins.
+/// One observer's view of one member, for the lifetime of a connection.
 #[derive(Clone, Copy, Debug)]
 pub struct Detector {
     heard: Duration,
-    /// Requests without an answer, and since when there have been any.
+    /// Number of outstanding requests. `asked` is the time at which it last became non-zero.
     unanswered: usize,
     asked: Duration,
-    /// Those of them that are answered soon, whatever else happens.
+    /// Number of outstanding requests that are *prompt*: a healthy member responds to them quickly under any circumstances.
     waiting: usize,
-    /// When the last of their answers came, or the first that waits was sent if that was later.
+    /// When the last response to a prompt request arrived, or when `waiting` became non-zero if that was later.
     progress: Duration,
 }
 
 impl Detector {
-    /// A member from which something has just arrived.
+    /// Creates a detector for a member from which a message has just arrived.
     #[must_use]
     pub fn new(now: Duration) -> Self {
         Self { heard: now, unanswered: 0, asked: now, waiting: 0, progress: now }
     }
 
-    /// It gave a sign of life, a heartbeat or anything else.
+    /// Records a heartbeat or any other message from the member.
     pub fn heard(&mut self, now: Duration) {
         self.heard = self.heard.max(now);
     }
 
-    /// A request was sent. `prompt`: it is answered soon, whatever else happens.
+    /// Records that a request was sent. `prompt` means that a healthy member responds to it quickly under any circumstances.
     pub fn asked(&mut self, prompt: bool, now: Duration) {
         if self.unanswered == 0 {
             self.asked = now;
@@ -49,7 +49,7 @@ impl Detector {
         }
     }
 
-    /// A request was answered.
+    /// Records a response to a request.
     pub fn answered(&mut self, prompt: bool, now: Duration) {
         self.given_up(prompt);
         if prompt {
@@ -57,13 +57,13 @@ impl Detector {
         }
     }
 
-    /// A request's sender waits no longer.
+    /// Records that the sender has stopped waiting for a response.
     pub fn given_up(&mut self, prompt: bool) {
         self.unanswered = self.unanswered.saturating_sub(1);
         self.waiting = self.waiting.saturating_sub(usize::from(prompt));
     }
 
-    /// Since when it has owed some answer; `None`: it owes none.
+    /// Returns the time since which there have been outstanding requests, or `None` if there are none.
     #[must_use]
     pub fn owes_since(&self) -> Option<Duration> {
         (self.unanswered > 0).then_some(self.asked)
@@ -75,23 +75,23 @@ impl Detector {
         now.saturating_sub(self.heard)
     }
 
-    /// For how long nothing has come while it owed an answer.
+    /// Returns how long the member has been silent while requests were outstanding.
     #[must_use]
     pub fn silent_while_owing(&self, now: Duration) -> Duration {
         self.owes_since().map_or(Duration::ZERO, |since| now.saturating_sub(since.max(self.heard)))
     }
 
-    /// For how long it has answered no request, though some wait.
+    /// Returns how long the member has had outstanding prompt requests without responding to any.
     #[must_use]
     pub fn stalled_for(&self, now: Duration) -> Duration {
         if self.waiting == 0 { Duration::ZERO } else { now.saturating_sub(self.progress) }
     }
 }
 
-/// Gives a connection up after a time without any message, a shorter one while an answer is owed on it.
+/// The idle timeout of a connection: it expires after a period without messages, which is shorter while requests are outstanding.
 ///
-/// Time in which the observer itself did not run does not count: after waking up late it reads once more before it
-/// decides, as in Lifeguard (Dadgar, Phillips, Currey 2018), since messages may have arrived that it has not read.
+/// Time during which the observer itself was not running does not count. An observer that wakes up late may have unread messages,
+/// so it reads again before it decides, as in Lifeguard (Dadgar, Phillips, Currey 2018).
 #[derive(Clone, Copy, Debug)]
 pub struct Silence {
     heard: Duration,
@@ -101,18 +101,19 @@ pub struct Silence {
 }
 
 impl Silence {
-    /// Given up after `owing_max` or `idle_max`. An observer that looks more than `late_max` after it should have was asleep.
+    /// The timeout is `owing_max` while requests are outstanding, and `idle_max` otherwise. An observer that checks more than
+    /// `late_max` after the deadline is assumed to have been paused.
     #[must_use]
     pub fn new(owing_max: Duration, idle_max: Duration, late_max: Duration, now: Duration) -> Self {
         Self { heard: now, owing_max, idle_max, late_max }
     }
 
-    /// A sign of life.
+    /// Records a message from the member.
     pub fn heard(&mut self, now: Duration) {
         self.heard = now;
     }
 
-    /// When to look, if an answer is owed since then.
+    /// Returns the deadline. `owes_since` is the time since which there have been outstanding requests, if there are any.
     #[must_use]
     pub fn due(&self, owes_since: Option<Duration>) -> Duration {
         match owes_since {
@@ -121,7 +122,7 @@ impl Silence {
         }
     }
 
-    /// Whether it has been silent for too long. If not, look again when it is [`due`](Self::due).
+    /// Returns whether the timeout has expired. If not, check again when it is [`due`](Self::due).
     pub fn is_too_long(&mut self, owes_since: Option<Duration>, now: Duration) -> bool {
         let Some(late) = now.checked_sub(self.due(owes_since)) else { return false };
         if late > self.late_max {

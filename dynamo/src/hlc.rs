@@ -1,20 +1,20 @@
-//! Hybrid logical clock: timestamps that are close to the wall clock and never go back.
+//! Hybrid logical clock: monotonic timestamps that stay close to the wall clock.
 //!
-//! After Kulkarni, Demirbas, Madappa, Avva and Leone, "Logical Physical Clocks and Consistent Snapshots in
-//! Globally Distributed Databases" (2014), in the compact form they propose: 48 bits of milliseconds and 16 bits
-//! of counter in one `u64`, so that comparing timestamps is comparing integers.
+//! This follows Kulkarni, Demirbas, Madappa, Avva and Leone, "Logical Physical Clocks and Consistent Snapshots in Globally
+//! Distributed Databases" (2014), and uses their compact form: 48 bits of milliseconds and a 16-bit counter in one `u64`, so that
+//! timestamps compare as integers.
 //!
-//! Timestamps choose the winner among concurrent values for clients that want one value (last writer wins); which
-//! values are concurrent is decided by dots alone, never by a clock. So a wrong clock can make the wrong
-//! concurrent write win, but it cannot undo a write that has seen the other one.
+//! Timestamps pick the winner among concurrent values for clients that need a single value (last write wins). Only dots, never
+//! clocks, determine which values are concurrent. A wrong clock can therefore make the wrong concurrent write win, but a write
+//! never loses to a value that it has seen.
 
 use std::fmt;
 use std::time::Duration;
 
 /// Bits of the counter within a timestamp.
 const COUNTER_BITS: u32 = 16;
-/// Low bits of the counter that a plain write does not take from the time. The lower half of their values names the node, and the upper
-/// half is left for transactions.
+/// Number of low counter bits that a plain write does not derive from the time. The lower half of their range identifies the
+/// node, and the upper half is reserved for transactions.
 const MEMBER_BITS: u32 = 6;
 /// Largest number of milliseconds a timestamp can carry: the year 10889.
 const MILLIS_MAX: u64 = (1 << (64 - COUNTER_BITS)) - 1;
@@ -24,8 +24,7 @@ const MILLIS_MAX: u64 = (1 << (64 - COUNTER_BITS)) - 1;
 pub struct Hlc(pub u64);
 
 impl Hlc {
-    /// Timestamp of a wall clock in milliseconds since 1970, with the counter at zero. Times beyond 48 bits are
-    /// cut to the largest that fits.
+    /// Converts a wall time in milliseconds since 1970 to a timestamp with a zero counter. Saturates at 48 bits.
     #[must_use]
     pub fn from_wall(wall_ms: u64) -> Self {
         Self(wall_ms.min(MILLIS_MAX) << COUNTER_BITS)
@@ -44,13 +43,13 @@ impl Hlc {
         (self.0 & 0xffff) as u16
     }
 
-    /// The next timestamp. A full counter carries into the milliseconds; after the last comes itself.
+    /// Returns the next timestamp. A counter overflow carries into the milliseconds. Saturates at the maximum.
     #[must_use]
     pub fn next(self) -> Self {
         Self(self.0.saturating_add(1))
     }
 
-    /// The timestamp so many milliseconds later, or the last there is.
+    /// The timestamp `ms` milliseconds later, saturating at the maximum.
     #[must_use]
     pub fn plus_ms(self, ms: u64) -> Self {
         Self(self.0.saturating_add(Self::from_wall(ms).0))
@@ -62,7 +61,8 @@ impl Hlc {
         Self(self.0.saturating_sub(Self::from_wall(ms).0))
     }
 
-    /// The next timestamp that a member of the ring gives to a plain write. Members whose numbers differ modulo 32 never give the same.
+    /// Returns the next timestamp that this ring member may assign to a plain write. Members whose numbers differ modulo 32 never
+    /// assign the same timestamp.
     #[must_use]
     pub fn next_of_member(self, member: u64) -> Self {
         let step = 1 << MEMBER_BITS;
@@ -76,64 +76,67 @@ impl fmt::Display for Hlc {
     }
 }
 
-/// Which timestamps an attempt of a write may get, below [`LEVEL_SINGLE_TIMESTAMP`](crate::ring::LEVEL_SINGLE_TIMESTAMP).
+/// The range of timestamps that one attempt of a write may get, below
+/// [`LEVEL_SINGLE_TIMESTAMP`](crate::ring::LEVEL_SINGLE_TIMESTAMP).
 ///
-/// A node that has not answered a write may execute it at any time, such as when it resumes after a pause, and must not undo writes that
-/// were acknowledged meanwhile. So each attempt names the latest timestamp that it may get, and the next attempt has a later span. A node
-/// that would give a timestamp outside of the span writes nothing and replies with that timestamp.
+/// A node that has not responded to a write may still execute it at any time, for example when it resumes after a pause. It must
+/// not overwrite writes that were acknowledged in the meantime. Each attempt therefore carries an upper bound for its timestamp,
+/// and the next attempt uses a later span. A node that would assign a timestamp outside the span writes nothing, and replies with
+/// that timestamp.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Span {
-    /// They are later than this one,
+    /// Exclusive lower bound.
     pub after: Hlc,
-    /// and not later than this one, if the span ends.
+    /// Inclusive upper bound, if any.
     pub until: Option<Hlc>,
 }
 
 impl Span {
-    /// The part of it for a request that is given up after so many milliseconds. Of a span that ends, `left_ms` are left for the next.
+    /// Returns the first part of the span, for a request with a timeout of `ms` milliseconds. If the span is bounded, its last
+    /// `left_ms` milliseconds are reserved for the next attempt.
     #[must_use]
     pub fn first(self, now: Hlc, ms: u64, left_ms: u64) -> Self {
-        // Where a span has begun, another clock than this one may have a say.
+        // An existing lower bound takes precedence over `now`, because it may come from another node's clock.
         let from = if self.after == Hlc::default() { now } else { self.after };
         let until = from.plus_ms(ms.min(Clock::DRIFT_MAX_MS / 2));
         Self { until: Some(self.until.map_or(until, |last| until.min(last.minus_ms(left_ms)))), ..self }
     }
 
-    /// What is left after a node has answered that it would give this timestamp.
+    /// Returns the remaining span after a node has refused the write because it would have assigned the timestamp `given`.
     #[must_use]
     pub fn refused(self, given: Hlc) -> Self {
-        // What may end so much later is carried out by no node.
+        // No node executes an attempt whose span ends that far in the future, so such a lower bound can be dropped.
         let is_near = self.after <= given.plus_ms(Clock::DRIFT_MAX_MS);
         Self { after: if is_near { self.after.max(given) } else { given }, ..self }
     }
 }
 
-/// The clock of one node. Wall time is an argument.
+/// The clock of one node. The caller supplies the wall time.
 ///
-/// The timestamps of [`now`](Clock::now) grow strictly, even when the wall clock is set back; they run ahead of the
-/// wall clock then until it has caught up.
+/// The timestamps from [`now`](Clock::now) are strictly increasing. If the wall clock is set back, they run ahead of it until it
+/// catches up.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Clock {
     last: Hlc,
 }
 
 impl Clock {
-    /// How far ahead of the wall clock another node's timestamp may be and still move the clock: one minute.
+    /// Maximum lead over the wall clock at which another node's timestamp still advances this clock: one minute.
     pub const DRIFT_MAX_MS: u64 = 60_000;
 
-    /// A timestamp later than every one issued by this method before, and not earlier than the wall clock.
+    /// Returns a timestamp that is later than all that this method has returned before, and not earlier than the wall clock.
     pub fn now(&mut self, wall_ms: u64) -> Hlc {
         self.last = self.last.next().max(Hlc::from_wall(wall_ms));
         self.last
     }
 
-    /// A timestamp for a value that replaces one with timestamp `at_least`: later than that, and than [`now`].
+    /// Returns a timestamp for a value that replaces one with timestamp `at_least`. It is later than both `at_least` and [`now`].
     ///
-    /// When `at_least` is further ahead of the wall clock than the bound on drift, the timestamp is still later (else
-    /// the new value could lose against a copy of the one it replaces), but the clock does not follow: a key that a
-    /// node with a wrong clock has written does not make the timestamps of other keys wrong.
+    /// If `at_least` is ahead of the wall clock by more than the drift limit, the result is still later. Otherwise the new value
+    /// could lose to a copy of the value that it replaces. But the clock does not advance, so that a key written by a node with a
+    /// wrong clock does not affect the timestamps of other keys.
     ///
-    /// The one exception is the last timestamp there is, which is returned again.
+    /// The only exception is the maximum timestamp, which is returned unchanged.
     ///
     /// [`now`]: Clock::now
     pub fn next_after(&mut self, wall_ms: u64, at_least: Hlc) -> Hlc {
@@ -141,8 +144,8 @@ impl Clock {
         self.now(wall_ms).max(at_least.next())
     }
 
-    /// Like [`next_after`](Clock::next_after), for a plain write at a member of the ring. The wall time counts to the microsecond, since
-    /// one write may begin after another was acknowledged within the same millisecond.
+    /// Like [`next_after`](Clock::next_after), for a plain write on a ring member. It uses the wall time with microsecond
+    /// precision, because one write may start after another was acknowledged within the same millisecond.
     pub fn for_write(&mut self, wall: Duration, at_least: Hlc, member: u64) -> Hlc {
         let wall_ms = u64::try_from(wall.as_millis()).unwrap_or(u64::MAX);
         let exact = Hlc(Hlc::from_wall(wall_ms).0 | u64::from(wall.subsec_micros() % 1000) << MEMBER_BITS);
@@ -151,10 +154,11 @@ impl Clock {
         self.last.max(at_least.next_of_member(member))
     }
 
-    /// A timestamp within a span for a value that replaces one with timestamp `at_least`, if there is any.
+    /// Returns a timestamp within `span`. `at_least` is the timestamp of the value that is being replaced, if any.
     ///
     /// # Errors
-    /// The timestamp that it would get. The span has ended, or it ends so late that a wrong clock must have made it.
+    /// Fails with the timestamp that the value would get if the span has ended, or if it ends so far in the future that it must
+    /// come from a wrong clock.
     pub fn next_within(&mut self, wall_ms: u64, at_least: Option<Hlc>, span: Span) -> Result<Hlc, Hlc> {
         let next = match at_least {
             Some(at_least) => self.next_after(wall_ms, at_least),
@@ -167,17 +171,16 @@ impl Clock {
         if span.until.is_some_and(|until| next > until) { Err(next) } else { Ok(next) }
     }
 
-    /// Has all that is issued from now on be later than a timestamp that a majority of clocks has found right, whatever this node's
-    /// wall clock says.
+    /// Advances the clock to `timestamp` without checking the drift limit, so that all future timestamps are later regardless of
+    /// this node's wall clock. Use it only for trusted timestamps, such as one that a majority of clocks has accepted.
     pub fn pass(&mut self, timestamp: Hlc) {
         self.last = self.last.max(timestamp);
     }
 
-    /// Takes note of another node's timestamp, so that what is issued next is later. Returns whether the clock will
-    /// be later than it from now on.
+    /// Advances the clock to another node's timestamp. Returns whether all future timestamps will be later than `remote`.
     ///
-    /// A timestamp that is more than the bound on drift ahead of the wall clock is ignored (`false`): one node whose
-    /// clock jumped a day ahead must not take all others with it.
+    /// A timestamp that is ahead of the wall clock by more than the drift limit is ignored, and the result is `false`. Otherwise
+    /// one node whose clock jumped a day ahead would drag all other clocks along.
     pub fn observe(&mut self, remote: Hlc, wall_ms: u64) -> bool {
         if remote <= self.last {
             return true;
@@ -230,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wall_clock_set_back_does_not_turn_time_around() {
+    fn timestamps_stay_monotonic_when_wall_clock_is_set_back() {
         let mut clock = Clock::default();
         let before = clock.now(NOON_MS);
         let after = clock.now(NOON_MS - DAY_MS);
@@ -239,20 +242,20 @@ mod tests {
     }
 
     #[test]
-    fn a_node_a_day_ahead_does_not_take_others_with_it() {
+    fn clock_a_day_ahead_does_not_advance_other_clocks() {
         let mut ahead = Clock::default();
         let mut clock = Clock::default();
         let wrong = ahead.now(NOON_MS + DAY_MS);
         assert!(!clock.observe(wrong, NOON_MS));
         assert_eq!(clock.now(NOON_MS).millis(), NOON_MS);
-        // Replacing what that node wrote is later than it, and only this one timestamp is wrong.
+        // A write that replaces that node's value gets a later timestamp, but no other timestamp is affected.
         let replacing = clock.next_after(NOON_MS, wrong);
         assert_eq!(replacing, Hlc(wrong.0 + 1));
         assert_eq!(clock.now(NOON_MS + 1).millis(), NOON_MS + 1);
     }
 
     #[test]
-    fn a_node_a_day_behind_still_replaces_what_it_sees() {
+    fn clock_a_day_behind_still_issues_timestamp_after_replaced_value() {
         let theirs = Clock::default().now(NOON_MS);
         let mut behind = Clock::default();
         assert!(behind.next_after(NOON_MS - DAY_MS, theirs) > theirs);
@@ -265,15 +268,15 @@ mod tests {
     }
 
     #[test]
-    fn a_late_request_writes_nothing_or_what_is_older_than_its_repetition() {
+    fn late_attempt_is_refused_or_timestamped_before_its_retry() {
         let sent = Span::default().first(Hlc::from_wall(NOON_MS), PATIENCE_MS, 0);
         assert_eq!(sent, Span { after: Hlc::default(), until: of_wall(PATIENCE_MS) });
-        // It was given up after a second.
+        // The sender abandons the attempt after a second.
         let left = Span { after: sent.until.unwrap(), ..Span::default() };
         let again = left.first(Hlc::from_wall(NOON_MS + 1000), PATIENCE_MS, 0);
         let repeated = Clock::default().next_within(NOON_MS + 1000, None, again).unwrap();
         assert!(Some(repeated) > sent.until && Some(repeated) <= again.until);
-        // The first node goes on.
+        // The first node resumes.
         let mut late = Clock::default();
         assert!(late.next_within(NOON_MS + 1500, None, sent).unwrap() < repeated);
         assert!(late.next_within(NOON_MS + 1500, Some(repeated), sent).unwrap_err() > repeated);
@@ -281,18 +284,18 @@ mod tests {
     }
 
     #[test]
-    fn a_write_within_another_leaves_time_for_that() {
+    fn nested_attempt_reserves_end_of_span_for_retry() {
         let whole = Span { after: Hlc::default(), until: of_wall(2000) };
         assert_eq!(whole.first(Hlc::from_wall(NOON_MS), 1500, 500).until, of_wall(1500));
         assert_eq!(whole.first(Hlc::from_wall(NOON_MS + 300), 1500, 500).until, of_wall(1500));
     }
 
     #[test]
-    fn a_wrong_clock_costs_one_more_request_and_its_time_is_not_taken() {
+    fn wrong_clock_costs_one_retry_and_its_time_is_not_adopted() {
         for wrong_ms in [NOON_MS - DAY_MS, NOON_MS + DAY_MS] {
             let now = Hlc::from_wall(wrong_ms);
             let sent = Span::default().first(now, PATIENCE_MS, 0);
-            // Whether it was refused at once, or first got lost at another node.
+            // The attempt is either refused immediately, or follows an attempt that was lost on another node.
             for left in [Span::default(), Span { after: sent.until.unwrap(), ..Span::default() }] {
                 let mut right = Clock::default();
                 let given = right.next_within(NOON_MS, None, left.first(now, PATIENCE_MS, 0)).unwrap_err();
@@ -303,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_of_tomorrow_can_be_written() {
+    fn key_with_future_timestamp_can_be_overwritten() {
         let (now, tomorrow) = (Hlc::from_wall(NOON_MS), Hlc::from_wall(NOON_MS + DAY_MS));
         let mut clock = Clock::default();
         let given = clock.next_within(NOON_MS, Some(tomorrow), Span::default().first(now, PATIENCE_MS, 0));
@@ -312,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn a_small_drift_is_followed() {
+    fn clock_follows_remote_timestamps_within_drift_limit() {
         let mut clock = Clock::default();
         let theirs = Hlc::from_wall(NOON_MS + Clock::DRIFT_MAX_MS);
         assert!(clock.observe(theirs, NOON_MS));
@@ -321,17 +324,17 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_time_is_no_panic() {
+    fn maximum_timestamp_saturates_without_panic() {
         let (mut clock, last) = (Clock::default(), Hlc(u64::MAX));
         assert_eq!(clock.next_after(u64::MAX, last), last);
         assert_eq!(clock.now(u64::MAX), last);
     }
 
     proptest! {
-        /// Whatever the wall clock and the other nodes do: issued timestamps grow, replacing ones are later than
-        /// what they replace, and the clock is never further ahead than the wall clock ever was plus the drift.
+        /// For any wall times and remote timestamps: issued timestamps increase, a replacement is later than the value that it
+        /// replaces, and the clock never exceeds the highest wall time so far by more than the drift limit.
         #[test]
-        fn it_grows_and_stays_near_the_wall_clock(
+        fn clock_is_monotonic_and_stays_near_wall_clock(
             steps in prop::collection::vec((0u8..3, 0..4 * DAY_MS, 0..4 * DAY_MS), 1..200)
         ) {
             let mut clock = Clock::default();

@@ -1,10 +1,9 @@
-//! The algorithms of Annulus, pure.
+//! The algorithms of Annulus, as pure functions and state machines.
 //!
-//! A ring of partitions in the manner of Dynamo (`DeCandia` et al., SOSP 2007): tokens and partitions, the
-//! preference list of a key, the claim that assigns partitions to members with least movement, the moves that
-//! carry a ring from one placement to another, quorum counting, and objects whose concurrent values are kept
-//! as siblings. Nothing here does I/O, reads a clock or an environment, or draws a random number: time and
-//! randomness are arguments, changes are return values.
+//! The crate implements a ring of partitions modelled on Dynamo (`DeCandia` et al., SOSP 2007): tokens and partitions, preference
+//! lists, the claim algorithm that assigns partitions to members with minimal movement, the transitions from one placement to the
+//! next, quorum counting, and objects that keep concurrent values as siblings. It performs no I/O and uses no clock, environment
+//! variable or entropy source: time and randomness are arguments, and changes are return values.
 #![forbid(unsafe_code)]
 
 pub mod claim;

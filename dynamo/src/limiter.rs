@@ -1,25 +1,25 @@
-//! A token bucket in bytes: what limits how fast data is copied between nodes.
+//! A token bucket that limits the byte rate at which data is copied between nodes.
 
 use std::time::Duration;
 
-/// What may come at once after a pause, as a part of a second's worth: a stall of the disk or of a timer costs no throughput.
+/// Burst size after an idle period, in seconds at the full rate, so that a brief disk or timer stall costs no throughput.
 const BURST_SECONDS: f64 = 0.25;
 
-/// Bytes that may be copied now. The rate is an argument, so that it can change at any time.
+/// The budget of bytes that may be copied now. The rate is an argument, so that it can change at any time.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct TokenBucket {
-    /// Below zero while what was taken is yet to be earned.
+    /// Negative while the bucket is in debt.
     tokens: f64,
     refilled: Duration,
 }
 
 impl TokenBucket {
-    /// Takes bytes, be they there or not: the size of a transfer is known only afterwards.
+    /// Charges `bytes` even if that puts the bucket in debt, because the size of a transfer is known only afterwards.
     pub fn take(&mut self, bytes: u64) {
         self.tokens -= bytes as f64;
     }
 
-    /// Refills the bucket; returns how long the next transfer has to wait. `now`: since any fixed moment.
+    /// Refills the bucket, and returns how long the next transfer must wait. `now` is relative to any fixed origin.
     pub fn refill(&mut self, bytes_per_second: u64, now: Duration) -> Duration {
         let rate = bytes_per_second.max(1) as f64;
         let earned = now.saturating_sub(self.refilled).as_secs_f64() * rate;
@@ -35,7 +35,7 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    /// Takes 100 bytes at a time for so long; returns the bytes taken.
+    /// Takes 100 bytes at a time for the duration `lasts`, and returns the total.
     fn copied(bucket: &mut TokenBucket, bytes_per_second: u64, from: Duration, lasts: Duration) -> u64 {
         let (mut now, mut bytes) = (from, 0);
         loop {
@@ -49,21 +49,21 @@ mod tests {
     }
 
     #[test]
-    fn the_rate_is_kept_and_follows_a_change_at_once() {
+    fn rate_is_enforced_and_changes_take_effect_immediately() {
         let mut bucket = TokenBucket::default();
         assert!((9_900..=10_200).contains(&copied(&mut bucket, 1000, Duration::ZERO, 10 * SECOND)));
         assert!((99_000..=102_500).contains(&copied(&mut bucket, 10_000, 10 * SECOND, 10 * SECOND)));
     }
 
     #[test]
-    fn a_pause_is_made_up_for_by_a_quarter_of_a_second_at_most() {
+    fn burst_after_idle_period_is_limited_to_a_quarter_second() {
         let mut bucket = TokenBucket::default();
         let _ = bucket.refill(1000, 100 * SECOND);
         assert!((1250..=1400).contains(&copied(&mut bucket, 1000, 100 * SECOND, SECOND)));
     }
 
     #[test]
-    fn a_large_transfer_is_paid_for_afterwards() {
+    fn large_transfer_delays_subsequent_transfers() {
         let mut bucket = TokenBucket::default();
         bucket.take(5000);
         assert_eq!(bucket.refill(1000, Duration::ZERO), 5 * SECOND);

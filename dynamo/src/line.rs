@@ -1,24 +1,24 @@
-//! Clients that wait for something to take from one key, in the order in which they began to wait.
+//! The wait queue of the clients that are blocked on one key, ordered by when they started to wait.
 //!
-//! A holder of the key keeps the line. As many clients are called as there are things in the key, those first who have waited longest;
-//! each has a moment to take one, and takes it after those before it. Who is called and finds nothing, since somebody came in between,
-//! enters again at the same place.
+//! One replica of the key maintains the queue. It wakes (*calls*) as many clients as the key has items, longest-waiting first.
+//! Each woken client has a short time (its *turn*) to take an item, and does so after the clients ahead of it. If a woken client
+//! finds nothing because another client was faster, it re-enters the queue at the same position.
 
 use std::collections::BTreeMap;
 
-/// Who does not enter again for so long has left without a word.
+/// A client that does not renew its entry within this time is assumed to have left.
 pub const LASTS_MS: u64 = 5_000;
-/// How long one who was called is waited for, if nothing else is said, before the next is called instead.
+/// Default time that a woken client has to take an item, before the next client is woken instead.
 pub const TURN_MS: u64 = 100;
 
-/// A line of clients; `T` says who one is.
+/// A wait queue of blocked clients. `T` identifies a client.
 #[derive(Debug)]
 pub struct Line<T> {
-    /// By when they began to wait, in milliseconds since 1970.
+    /// Ordered by when the client started to wait, in milliseconds since 1970.
     waiting: BTreeMap<(u64, T), Waiting>,
-    /// Hash of what the key held when somebody was called who found nothing to take in it: nobody is called for that again.
+    /// Hash of an object for which a client was woken but found nothing to take. No client is woken for that object again.
     in_vain: Option<u64>,
-    /// Whether somebody was called since it was last looked for who has left.
+    /// Whether a client may have been woken and not left yet. `is_empty_at` recomputes it.
     has_called: bool,
     turn_ms: u64,
 }
@@ -29,7 +29,7 @@ struct Waiting {
     called_ms: Option<u64>,
     /// Hash of the key's object when the client was woken.
     called_for: Option<u64>,
-    /// Whether it has come to take something since.
+    /// Whether the client has arrived to take an item since it was woken.
     has_come: bool,
 }
 
@@ -47,7 +47,7 @@ impl<T> Default for Line<T> {
 }
 
 impl<T> Line<T> {
-    /// A line in which one who was called has so much time.
+    /// Creates a queue in which a woken client has `turn_ms` milliseconds to take an item.
     #[must_use]
     pub fn with_turns_of(turn_ms: u64) -> Self {
         Self { waiting: BTreeMap::new(), in_vain: None, has_called: false, turn_ms }
@@ -55,19 +55,19 @@ impl<T> Line<T> {
 }
 
 impl<T: Ord + Clone> Line<T> {
-    /// A client waits, or goes on waiting.
+    /// Adds a client to the queue, or renews its entry.
     pub fn enter(&mut self, since_ms: u64, who: T, now_ms: u64) {
         let before = self.waiting.insert((since_ms, who), Waiting { entered_ms: now_ms, ..Waiting::default() });
         self.in_vain = before.and_then(|before| before.called_for).or(self.in_vain);
     }
 
-    /// A client has taken something, or gives up.
+    /// Removes a client that has taken an item or stopped waiting.
     pub fn leave(&mut self, since_ms: u64, who: T) {
         self.waiting.remove(&(since_ms, who));
     }
 
-    /// Whom to call now that there are so many things to take; `held`: hash of what the key holds. Those whose turn it is already count,
-    /// and are not called again.
+    /// Returns the clients to wake, given that `things` items are available. `held` is the hash of the key's object. Clients that
+    /// were already woken count against the items, and are not returned again.
     pub fn call(&mut self, things: usize, held: u64, now_ms: u64) -> Vec<T> {
         if things == 0 || self.in_vain == Some(held) {
             return Vec::new();
@@ -94,13 +94,14 @@ impl<T: Ord + Clone> Line<T> {
         called
     }
 
-    /// Whether it is somebody's turn, who has not left yet.
+    /// Returns whether a woken client's turn is still in progress.
     #[must_use]
     pub fn is_taken(&self, now_ms: u64) -> bool {
         self.waiting.values().any(|waiting| waiting.called_ms.is_some() && !waiting.is_gone(now_ms, self.turn_ms))
     }
 
-    /// Whether a client that comes to take something has to let others go first: both were called, and they have yet to come.
+    /// Returns whether a woken client must wait before it takes an item, because a client ahead of it was woken too and has not
+    /// arrived yet.
     #[must_use]
     pub fn has_to_wait(&self, since_ms: u64, who: T, now_ms: u64) -> bool {
         let place = (since_ms, who);
@@ -111,14 +112,14 @@ impl<T: Ord + Clone> Line<T> {
             && self.waiting.range(..place).any(|(_, waiting)| is_awaited(waiting))
     }
 
-    /// It has come: whoever comes now takes what it leaves.
+    /// Records that a woken client has arrived to take an item, so that the clients behind it may proceed.
     pub fn come(&mut self, since_ms: u64, who: T) {
         if let Some(waiting) = self.waiting.get_mut(&(since_ms, who)) {
             waiting.has_come = true;
         }
     }
 
-    /// Forgets those who have left without a word. Whether nobody is left.
+    /// Removes the clients that have timed out, and returns whether the queue is then empty.
     pub fn is_empty_at(&mut self, now_ms: u64) -> bool {
         self.waiting.retain(|_, waiting| !waiting.is_gone(now_ms, self.turn_ms));
         self.has_called = self.waiting.values().any(|waiting| waiting.called_ms.is_some());
@@ -131,7 +132,7 @@ impl<T: Ord + Clone> Line<T> {
         self.waiting.is_empty()
     }
 
-    /// Whether it may be somebody's turn.
+    /// Returns whether a woken client's turn may be in progress.
     #[must_use]
     pub fn has_called(&self) -> bool {
         self.has_called
@@ -143,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_has_waited_longest_is_called_first_and_nobody_in_vain() {
+    fn longest_waiting_client_is_woken_first_without_spurious_wakeups() {
         let mut line = Line::default();
         line.enter(20, "b", 20);
         line.enter(10, "a", 21);
@@ -154,16 +155,16 @@ mod tests {
         assert_eq!(line.call(2, 2, 33), ["b"]);
         line.leave(10, "a");
         assert!(line.call(1, 3, 34).is_empty(), "a has taken one, the other is for b");
-        // Somebody else was quicker than b, who keeps the place.
+        // Another client was faster than b, which keeps its position.
         line.enter(20, "b", 40);
         assert_eq!(line.call(1, 4, 41), ["b"]);
-        // Whatever there is, it is not for those who wait here.
+        // The key holds nothing that these clients can take.
         line.enter(20, "b", 50);
         assert!(line.call(1, 4, 51).is_empty());
         assert_eq!(line.call(1, 5, 52), ["b"]);
     }
 
-    /// A pipeline of RPUSH, LPOP and RPUSH, while the client is on its way to the first job.
+    /// A pipeline of RPUSH, LPOP and RPUSH runs between the client's wake-up and its attempt to take the first job.
     #[test]
     fn a_client_that_missed_one_job_is_woken_for_the_next() {
         let mut line = Line::default();
@@ -175,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_called_with_others_takes_after_those_before() {
+    fn clients_woken_together_take_items_in_queue_order() {
         let mut line = Line::default();
         for (since_ms, who) in [(10, "a"), (20, "b"), (30, "c")] {
             line.enter(since_ms, who, since_ms);
@@ -186,7 +187,7 @@ mod tests {
         assert!(!line.has_to_wait(20, "b", 50 + TURN_MS), "a has had its time");
         line.come(10, "a");
         assert!(!line.has_to_wait(20, "b", 52));
-        // It has found nothing, and is called once more.
+        // Client a found nothing, and is woken again.
         line.enter(10, "a", 53);
         assert_eq!(line.call(2, 2, 54), ["a"]);
         assert!(line.has_to_wait(20, "b", 55));
@@ -195,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn a_turn_is_one_for_all_whoever_comes_meanwhile() {
+    fn turn_stays_taken_when_an_older_client_enters() {
         let mut line = Line::with_turns_of(2000);
         line.enter(20, "b", 30);
         assert!(!line.is_taken(30));
@@ -208,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_left_without_a_word_holds_up_nobody_for_long() {
+    fn vanished_client_times_out_and_does_not_block_the_queue() {
         let mut line = Line::default();
         line.enter(10, "a", 10);
         line.enter(20, "b", 20);

@@ -1,10 +1,10 @@
-//! Moving partitions: from the lists as they are to the lists as they should be, one published epoch at a time.
+//! Partition moves: transitions from the current preference lists to the desired ones, one published epoch at a time.
 //!
-//! A partition moves from list A to list B in three steps, after the joint configurations of Raft and the handoff of
-//! Riak: *filling* (writes go to both, reads use A, the new nodes of B copy), *retiring* (reads use B, writes still go
-//! to both), *done*. [`advance`] compares the document with the desired ring and the reports of the nodes, and returns
-//! the next document or the reasons why there is none yet. It has no state of its own, so the desired ring may change
-//! at any moment: the next step starts from the lists as they are.
+//! A partition moves from list A to list B in three steps, modelled on Raft's joint configurations and Riak's handoff: *filling*
+//! (writes go to both lists, reads use A, and the new members of B copy the data), *retiring* (reads use B, and writes still go
+//! to both), and *done*. [`advance`] compares the ring document with the desired ring and the nodes' reports, and returns either
+//! the next document or the reasons to wait. It is stateless, so the desired ring may change at any time: each step starts from
+//! the current lists.
 
 mod advance;
 mod membership;
@@ -22,21 +22,22 @@ use crate::token::PartitionCount;
 use std::collections::{BTreeMap, BTreeSet};
 use uuid::Uuid;
 
-/// Who should hold the data, and how often.
+/// The desired state of the ring: which members should store the data, and with how many replicas.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DesiredRing {
-    /// Number of partitions Q. A ring that exists splits up to it once nothing moves, and never merges down to it.
+    /// Number of partitions Q. An existing ring with fewer partitions is split once no move is in progress. Partitions are never
+    /// merged.
     pub partitions: PartitionCount,
-    /// Level of the document; one that has a higher one keeps it.
+    /// Data level. A ring that already has a higher level keeps it.
     pub level: u32,
     /// Replication factor and default quorums.
     pub quorums: Quorums,
     /// The members that should hold data. All others in the document are leaving.
     pub members: Vec<Wanted>,
-    /// Bytes a second that each node sends, and receives, at most by copying.
+    /// Maximum rate at which each node sends, and receives, copied data, in bytes per second.
     pub copy_bytes_per_second: u64,
-    /// Incarnations that exist no more: their pod was removed on proof, or their volume is destroyed. They leave
-    /// the document as soon as no list names them.
+    /// Incarnations that no longer exist: their pod was removed after the node proved that this was safe, or their volume was
+    /// destroyed. They are removed from the document as soon as they are in no list.
     pub gone: BTreeSet<Uuid>,
 }
 
@@ -45,7 +46,7 @@ pub struct DesiredRing {
 pub struct Wanted {
     /// Identity of its data directory, as the node itself reported it.
     pub incarnation: Uuid,
-    /// Name for people.
+    /// Human-readable name.
     pub name: String,
     /// `host:port` of the peer protocol.
     pub peer_address: String,
@@ -58,7 +59,7 @@ pub struct Wanted {
 }
 
 impl Default for DesiredRing {
-    /// As few partitions as there can be, and no members.
+    /// The minimum number of partitions, and no members.
     fn default() -> Self {
         Self {
             partitions: PartitionCount::default(),
@@ -72,28 +73,28 @@ impl Default for DesiredRing {
 }
 
 impl Default for Wanted {
-    /// One without a name or addresses.
+    /// A member with no name or addresses.
     fn default() -> Self {
         let Member { incarnation, name, peer_address, client_address, zone, weight, .. } = Member::default();
         Self { incarnation, name, peer_address, client_address, zone, weight }
     }
 }
 
-/// Current report of one node. A node that did not answer has none.
+/// The current status report of one node. There is none for a node that did not respond.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
     /// Epoch that the node has installed.
     pub epoch: u64,
-    /// Moves that the node has completed as a new holder: (partition, epoch of its placement that fills).
+    /// Moves for which the node has finished copying, as (partition, placement epoch of the filling step).
     pub synced: BTreeSet<(u32, u64)>,
     /// Members that the node cannot reach now.
     pub unreachable: BTreeSet<Uuid>,
-    /// Why it could not copy a partition when it last tried, if it has not succeeded since.
+    /// The error from the node's last attempt to copy a partition, unless a later attempt succeeded.
     pub held_up: Option<String>,
 }
 
 impl Report {
-    /// Whether the node has completed the move of this partition that began in this epoch.
+    /// Returns whether the node has finished copying for the move of this partition that started in this epoch.
     fn has_synced(&self, partition: usize, placement_epoch: u64) -> bool {
         u32::try_from(partition).is_ok_and(|partition| self.synced.contains(&(partition, placement_epoch)))
     }
@@ -102,7 +103,7 @@ impl Report {
 /// Reports by incarnation.
 pub type Reports = BTreeMap<Uuid, Report>;
 
-/// Report of a member of the document, if it has answered.
+/// Returns the report of a member, if it has responded.
 fn report_of<'a>(ring: &Ring, reports: &'a Reports, index: MemberIndex) -> Option<&'a Report> {
     reports.get(&ring.member(index)?.incarnation)
 }
@@ -110,64 +111,64 @@ fn report_of<'a>(ring: &Ring, reports: &'a Reports, index: MemberIndex) -> Optio
 /// Result of [`advance`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Publish this document, whose epoch is one above today's.
+    /// Publish this document. Its epoch is the current one plus one.
     Publish(Box<Ring>, Change),
-    /// Nothing can be published until something here changes.
+    /// Nothing can be published until one of these reasons is resolved.
     Wait(Vec<Reason>),
-    /// The lists are as desired and nothing moves.
+    /// The lists are as desired, and no move is in progress.
     Settled,
 }
 
-/// What a published document changes, counted.
+/// A summary of the changes in a published document.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Change {
-    /// Members that began to leave.
+    /// Number of members that started to leave.
     pub leaving: usize,
     /// Whether a new target was set.
     pub retargeted: bool,
     /// Whether every partition was split.
     pub split: bool,
-    /// Moves begun (filling).
+    /// Number of moves that started filling.
     pub begun: usize,
-    /// Moves called off or turned to another list.
+    /// Number of moves that were cancelled, reversed or redirected to another list.
     pub turned: usize,
-    /// Moves whose new list now serves reads (retiring).
+    /// Number of moves whose new list now serves reads (retiring).
     pub flipped: usize,
-    /// Moves done.
+    /// Number of moves that completed.
     pub done: usize,
 }
 
-/// Why a move has not gone on.
+/// The reason why a move cannot proceed.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Reason {
-    /// The member is to receive partitions, but not all that answer have met it yet.
+    /// The member is due to receive partitions, but not all responding nodes have connected to it yet.
     Connecting {
         /// Name of the member.
         member: String,
-        /// Partitions that wait for it.
+        /// Number of partitions that are waiting for the member.
         partitions: usize,
     },
-    /// The member still copies this many partitions.
+    /// The member is still copying partitions.
     Copying {
         /// Name of the member.
         member: String,
-        /// Partitions it has not reported as synced.
+        /// Number of partitions that the member has not reported as synced.
         partitions: usize,
-        /// Whether it answered at all.
+        /// Whether the member responded to the status request.
         answers: bool,
-        /// What it says it is held up by, if it is.
+        /// The copy error that the member reports, if any.
         why: Option<String>,
     },
     /// The member has not yet installed the epoch that retires old lists.
     Acknowledging {
         /// Name of the member.
         member: String,
-        /// Epoch it has to reach.
+        /// The epoch that the member must install.
         epoch: u64,
     },
-    /// Too few members of old lists answer to be sure that no reader still uses them.
+    /// Too few members of the old lists respond to prove that no read still uses those lists.
     OldListsUnreachable {
-        /// Partitions held back by it.
+        /// Number of partitions that are blocked.
         partitions: usize,
     },
 }
@@ -195,7 +196,7 @@ impl std::fmt::Display for Reason {
     }
 }
 
-/// Why there is no next document. Nothing was changed.
+/// The reason why no next document can be computed. The ring is unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MoveError {
     /// The replication factor is zero.

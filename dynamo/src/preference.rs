@@ -1,14 +1,14 @@
-//! Preference lists: which members hold a partition, read off the owners by walking clockwise.
+//! Preference lists: the replicas of a partition, derived from the owners by a clockwise *walk* of the ring.
 //!
-//! From a partition the walk goes clockwise and takes the owner of each partition it meets, skipping members already
-//! taken (Dynamo, `DeCandia` et al., SOSP 2007, §4.3: the list "skips positions in the ring" so that it names distinct
-//! physical nodes) and, while there are others, zones already met (as Cassandra's `NetworkTopologyStrategy` does with
-//! racks). After the n come the fallbacks, found by going on with the same walk (Dynamo §4.6).
+//! The walk starts at a partition and takes the owner of each partition that it visits. It skips members that are already in the
+//! list (Dynamo, `DeCandia` et al., SOSP 2007, §4.3: the list "skips positions in the ring" so that it contains distinct physical
+//! nodes). It also skips zones that are already in the list while other zones remain, as Cassandra's `NetworkTopologyStrategy`
+//! does with racks. Continuing the walk after the first n members yields the fallbacks (Dynamo §4.6).
 //!
-//! Zones are used evenly, not only once: with n = 3 and two zones a list has two members of one zone and one of the
-//! other; with n = 5 three and two. In general every zone gives `rounds` members (or all it has), and what is then
-//! missing comes from the zones whose next member is nearest, at most one each. A member whose zone is unknown
-//! counts as a zone of its own, since nothing says that it would fail together with another.
+//! If there are fewer zones than replicas, the zones are used evenly: with two zones, the members are split 2 + 1 for n = 3, and
+//! 3 + 2 for n = 5. In general, every zone contributes `rounds` members, or all its members if it has fewer. The remaining
+//! members come from the zones whose next member is nearest, at most one from each. A member with an unknown zone counts as a
+//! zone of its own, because nothing indicates that it shares a failure domain.
 
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,9 +28,9 @@ impl fmt::Display for MemberIndex {
 /// Failure domain of a member as a small number; `None` when it is unknown.
 pub type Zone = Option<u16>;
 
-/// The preference list of each partition: n distinct members clockwise from it, or all members if there are fewer.
+/// Returns the preference list of each partition: n distinct members clockwise from it, or all members if there are fewer.
 ///
-/// `owners` holds the owner of each partition. A list is in clockwise order and begins with the owner of its partition.
+/// `owners` has the owner of each partition. Each list is in clockwise order and starts with the owner of its partition.
 #[must_use]
 pub fn preference_lists(
     owners: &[MemberIndex],
@@ -49,34 +49,34 @@ pub fn preference_lists(
     lists.collect()
 }
 
-/// The members that may stand in for an unreachable replica of partition `p`, nearest first: every member of the
-/// walk that is not in `preference`, once.
+/// Returns the members that may substitute for an unreachable replica of partition `p`, nearest first: each owner that is not in
+/// `preference`, once.
 pub fn fallbacks(owners: &[MemberIndex], p: u32, preference: &[MemberIndex]) -> impl Iterator<Item = MemberIndex> {
     let mut met: BTreeSet<MemberIndex> = preference.iter().copied().collect();
     clockwise(owners, p).filter(move |&owner| met.insert(owner))
 }
 
-/// Number of a member among those at hand, dense from 0, for tables instead of maps.
+/// A dense, zero-based member number, so that vectors can be used instead of maps.
 pub(crate) type Id = u32;
 
-/// In a list of owners by [`Id`]: a partition without an owner. The walk passes over it.
+/// The [`Id`] that marks a partition without an owner. The walk skips such partitions.
 pub(crate) const UNOWNED: Id = Id::MAX;
 
-/// How many members of which zone a list takes.
+/// The rule for how many members a list takes from each zone.
 #[derive(Clone, Debug)]
 pub(crate) struct Rule {
     /// Length of a list: n, or the number of members if there are fewer.
     pub(crate) n: usize,
     /// Zone of each member by [`Id`], dense from 0.
     pub(crate) zone: Vec<usize>,
-    /// Every zone gives this many members, or all it has.
+    /// Every zone contributes this many members, or all its members if it has fewer.
     pub(crate) rounds: usize,
-    /// Members still missing after these rounds, from different zones.
+    /// Number of members still needed after the full rounds. Each comes from a different zone.
     pub(crate) extras: usize,
 }
 
 impl Rule {
-    /// The rule for members with these zones, of which only the `present` ones own anything.
+    /// Creates the rule for members in these zones. Only the members for which `present` is true own partitions.
     pub(crate) fn new(zones: &[Zone], present: &dyn Fn(usize) -> bool, n: usize) -> Self {
         let (zone, zone_count) = number_zones(zones);
         let mut sizes = vec![0; zone_count];
@@ -93,10 +93,10 @@ impl Rule {
         Self { n, zone, rounds, extras }
     }
 
-    /// Walks from `p` and puts the list into `list`. Returns how many partitions the walk had to look at.
+    /// Walks from `p` and writes the preference list to `list`. Returns the number of partitions visited.
     ///
-    /// One pass suffices, and keeps clockwise order: whether a member is taken depends only on how many of its zone
-    /// were taken before it and on how many extras are left.
+    /// One pass is enough, and preserves clockwise order: whether a member is taken depends only on how many members of its zone
+    /// were taken before it, and on how many extras remain.
     pub(crate) fn walk(&self, owners: &[Id], p: usize, list: &mut Vec<Id>) -> usize {
         list.clear();
         if self.n == 0 {
@@ -125,8 +125,8 @@ impl Rule {
     }
 }
 
-/// Numbers zones densely, known ones in ascending order and then each unknown one for itself. Returns the zone of
-/// each member and the number of zones.
+/// Numbers the zones densely: known zones in ascending order, then one zone for each member whose zone is unknown. Returns the
+/// zone of each member and the number of zones.
 pub(crate) fn number_zones(zones: &[Zone]) -> (Vec<usize>, usize) {
     let known: BTreeSet<u16> = zones.iter().copied().flatten().collect();
     let numbers: BTreeMap<u16, usize> = known.iter().enumerate().map(|(number, &zone)| (zone, number)).collect();
@@ -142,7 +142,7 @@ pub(crate) fn number_zones(zones: &[Zone]) -> (Vec<usize>, usize) {
     (zone, next)
 }
 
-/// Owners in the order of the walk from partition `p`, each partition once.
+/// Returns the owner of each partition, in clockwise order from partition `p`.
 fn clockwise(owners: &[MemberIndex], p: u32) -> impl Iterator<Item = MemberIndex> {
     let start = p as usize % owners.len().max(1);
     owners[start..].iter().chain(&owners[..start]).copied()

@@ -1,53 +1,53 @@
-//! Counts which replicas have a write or have answered a read. The code that sends and waits asks here whether it is enough.
+//! Quorum counting: tracks which replicas have stored a write or responded to a read. The caller sends the requests, and uses
+//! these types to decide when it has enough responses.
 //!
-//! A write of a partition that moves goes to two lists, and is acknowledged when enough members of *each* have it. A
-//! fallback's durable hint may stand in for a member (Dynamo's sloppy quorum, §4.6), but only where too few members can be
-//! reached: a read from members does not see it. What is counted per list is distinct physical copies: a member
-//! counts once however often it answers, and a fallback stands in for one member at most, never for another if it is a
-//! member of the list itself.
+//! A write to a moving partition goes to two lists, and is acknowledged when *each* list has a quorum. A durable hint on a
+//! fallback may substitute for a member (Dynamo's sloppy quorum, §4.6), but only if too few members are reachable, because reads
+//! from members do not see hints. Each list counts distinct physical copies: a member counts once however often it responds, a
+//! fallback substitutes for at most one member, and a member of the list never counts as a fallback.
 
 use crate::preference::MemberIndex;
 
-/// What became of one message of a write.
+/// The result of sending a write to one member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// The member has the write durably.
+    /// The member has stored the write durably.
     Stored,
-    /// The fallback named holds a durable hint for the member.
+    /// This fallback has stored a durable hint for the member.
     StoredByFallback(MemberIndex),
-    /// The member could not be reached or has refused, and no fallback stands in. Should a better outcome arrive
-    /// late, it counts all the same.
+    /// The member was unreachable or refused the write, and no fallback substitutes for it. A success that arrives later still
+    /// counts.
     Failed,
 }
 
-/// Where a quorum stands.
+/// The state of a quorum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Progress {
-    /// Not enough yet, but what has not failed would do.
+    /// The quorum is not reached yet, but the members that have not failed can still reach it.
     Waiting,
-    /// Enough.
+    /// The quorum is reached.
     Done,
-    /// Even if all that has not failed succeeded, it would not be enough, unless fallbacks step in. A write may have
-    /// been stored at some members and may yet become visible.
+    /// The members that have not failed cannot reach the quorum without fallbacks. A write may have been stored on some members,
+    /// and may still become visible.
     Failed {
-        /// Position of the first list that falls short; zero for a read.
+        /// Index of the first list that cannot reach its quorum; zero for a read.
         list: usize,
-        /// How many count now.
+        /// Number of responses that count so far.
         got: usize,
-        /// How many are needed.
+        /// Number of responses required.
         need: usize,
     },
 }
 
-/// How many holders of a list a newcomer has to meet, so that every write that w of them have is among what it was
-/// given. Of those that are `gone` nothing can be had: what only they had is lost, and the others are all to be met
-/// if need be.
+/// Returns how many of a list's `holders` replicas a new replica must copy from, so that it receives every write that w of them
+/// have. `gone` replicas have lost their data, along with any write that only they had, so the result is capped at the number of
+/// remaining replicas.
 #[must_use]
 pub fn holders_to_meet(holders: usize, w: usize, gone: usize) -> usize {
     (holders + 1).saturating_sub(w.clamp(1, holders.max(1))).min(holders.saturating_sub(gone))
 }
 
-/// The members of one list and how many of them are needed: at least one, at most all.
+/// The members of one list and its quorum size, which is at least one and at most the length of the list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct List {
     members: Vec<MemberIndex>,
@@ -84,29 +84,30 @@ pub struct WriteQuorum {
     /// (member, the fallback that holds a hint for it), in order of arrival.
     hinted: Vec<(MemberIndex, MemberIndex)>,
     failed: Vec<MemberIndex>,
-    /// Copies that count only with that of another member, which reads the key alone; `None`: with none that there is.
+    /// Pairs (member, lease holder): the member's copy counts only once the node to which it granted a read lease has the write
+    /// too. If the lease holder is `None`, no copy can satisfy this condition.
     bound: Vec<(MemberIndex, Option<MemberIndex>)>,
 }
 
 impl WriteQuorum {
-    /// A write that no replica has yet. Each list comes with the number w of its members that must have the write; w is
-    /// capped at the list's length and is at least one. Without any list nothing is ever acknowledged.
+    /// Starts counting a write that no replica has yet. Each list comes with its write quorum w, which is capped at the list's
+    /// length and is at least one. Without any list, the write is never acknowledged.
     ///
-    /// Unless `sloppy`, hints do not count.
+    /// Hints count only if `sloppy` is true.
     #[must_use]
     pub fn new<L: AsRef<[MemberIndex]>>(lists: &[(L, usize)], sloppy: bool) -> Self {
         let lists = lists.iter().map(|(list, w)| List::new(list.as_ref(), *w)).collect();
         Self { lists, sloppy, stored: Vec::new(), hinted: Vec::new(), failed: Vec::new(), bound: Vec::new() }
     }
 
-    /// The same write under other lists, since the ring has changed meanwhile. Copies are physical facts and so are
-    /// failures: both carry over, those of members that no list named before included.
+    /// Returns the state of this write under new lists, after a ring change. All recorded copies and failures carry over,
+    /// including those of members that were in none of the old lists.
     #[must_use]
     pub fn replace_lists<L: AsRef<[MemberIndex]>>(&self, lists: &[(L, usize)]) -> Self {
         Self { lists: Self::new(lists, self.sloppy).lists, ..self.clone() }
     }
 
-    /// Takes note of what came back for a member.
+    /// Records the result for a member, and returns the new state.
     pub fn add_result(&mut self, member: MemberIndex, outcome: Outcome) -> Progress {
         match outcome {
             Outcome::Stored => add_new(&mut self.stored, member),
@@ -116,37 +117,38 @@ impl WriteQuorum {
         self.progress()
     }
 
-    /// The copy of a member counts only once a reader has one, too: without it, that would go on to read what was there before.
+    /// Makes the member's copy count only once `reader`, which holds a read lease from it, has the write too. Otherwise the
+    /// reader could keep serving the old value after the write is acknowledged.
     pub fn require_reader(&mut self, member: MemberIndex, reader: Option<MemberIndex>) {
         add_new(&mut self.bound, (member, reader));
     }
 
-    /// The copy of a member counts by itself.
+    /// Makes the member's copy count without waiting for any lease holder.
     pub fn forget_readers(&mut self, member: MemberIndex) {
         self.bound.retain(|(bound, _)| *bound != member);
     }
 
-    /// Whether the copy of a member does not count yet.
+    /// Returns whether the member's copy does not count yet, because a lease holder lacks the write.
     #[must_use]
     pub fn awaits_reader(&self, member: MemberIndex) -> bool {
         let lacks = |reader: Option<MemberIndex>| reader.is_none_or(|reader| !self.stored.contains(&reader));
         self.bound.iter().any(|(bound, reader)| *bound == member && lacks(*reader))
     }
 
-    /// Whether a member reads alone while another one has the write. No hint stands in for it: it would go on to read what was there
-    /// before, though that one has the write.
+    /// Returns whether the member holds a read lease from a replica that has stored the write. A hint cannot substitute for such
+    /// a member, because it would keep serving the old value.
     fn is_awaited(&self, member: MemberIndex) -> bool {
         self.bound.iter().any(|(copy, reader)| *reader == Some(member) && self.stored.contains(copy))
     }
 
-    /// Whether nothing is missing any more but copies of readers.
+    /// Returns whether the write is waiting only for lease holders.
     #[must_use]
     pub fn waits_for_readers(&self) -> bool {
         let unbound = Self { bound: Vec::new(), ..self.clone() };
         self.progress() != Progress::Done && unbound.progress() == Progress::Done
     }
 
-    /// Where the write stands: done when every list is, failed when one of them is.
+    /// Returns the state of the write: done when every list is done, and failed when any list has failed.
     #[must_use]
     pub fn progress(&self) -> Progress {
         let mut all = match self.lists.is_empty() {
@@ -168,7 +170,7 @@ impl WriteQuorum {
         all
     }
 
-    /// Members, ascending, that have no copy of their own.
+    /// Returns the members that have not stored the write themselves, in ascending order.
     #[must_use]
     pub fn without_copy(&self) -> Vec<MemberIndex> {
         let mut members = self.members();
@@ -176,8 +178,9 @@ impl WriteQuorum {
         members
     }
 
-    /// Whether every list that depends on hints has too few members left without those that are known to be `down`. Otherwise a read could
-    /// reach a quorum of members that lack the write. A list that needs only one copy promises nothing to reads.
+    /// Returns whether it is safe to count hints: in every list that depends on them, too few members for a quorum remain without
+    /// those known to be `down`. Otherwise a read could reach a quorum of members that lack the write. A list that needs only one
+    /// copy is exempt, because it guarantees nothing to reads.
     #[must_use]
     pub fn may_rely_on_hints(&self, down: &[MemberIndex]) -> bool {
         self.hinted.is_empty()
@@ -189,14 +192,15 @@ impl WriteQuorum {
             })
     }
 
-    /// Whether the member has the write or a fallback stands in for it, in every list that names it. `false` for a
-    /// member that no list names.
+    /// Returns whether the member has the write, or a fallback substitutes for it in every list that contains it. Returns `false`
+    /// for a member that is in no list.
     #[must_use]
     pub fn has(&self, member: MemberIndex) -> bool {
         self.acknowledged().contains(&member)
     }
 
-    /// Members, ascending, that have the write or for which a fallback stands in, in every list that names them.
+    /// Returns the members that have the write, or for which a fallback substitutes in every list that contains them, in
+    /// ascending order.
     #[must_use]
     pub fn acknowledged(&self) -> Vec<MemberIndex> {
         let missing = self.missing();
@@ -205,7 +209,7 @@ impl WriteQuorum {
         acknowledged
     }
 
-    /// All other members of the lists, ascending.
+    /// Returns the members of the lists that are not in `acknowledged`, in ascending order.
     #[must_use]
     pub fn missing(&self) -> Vec<MemberIndex> {
         let mut missing = self.members();
@@ -220,7 +224,7 @@ impl WriteQuorum {
         missing
     }
 
-    /// Members of all lists, ascending, each once.
+    /// Returns the distinct members of all lists, in ascending order.
     fn members(&self) -> Vec<MemberIndex> {
         let mut members: Vec<_> = self.lists.iter().flat_map(|list| &list.members).copied().collect();
         members.sort_unstable();
@@ -228,7 +232,7 @@ impl WriteQuorum {
         members
     }
 
-    /// How many of the list that lacks most have the write, and how many of it must.
+    /// Returns (copies, required copies) for the list that is furthest from its quorum.
     #[must_use]
     pub fn furthest_behind(&self) -> (usize, usize) {
         let counts = self
@@ -238,7 +242,8 @@ impl WriteQuorum {
         counts.max_by_key(|(got, need)| need.saturating_sub(*got)).unwrap_or((0, 1))
     }
 
-    /// How many members of a list have the write; with those that are [covered](Self::covered), if too few can be reached.
+    /// Counts the members of a list that have the write. If too few are reachable, also counts those that are
+    /// [covered](Self::covered) by hints.
     fn count(
         &self,
         list: &List,
@@ -254,8 +259,8 @@ impl WriteQuorum {
         }
     }
 
-    /// Members of a list that have a copy of their own, or one at a fallback that stands in for them and for no other
-    /// member of the list.
+    /// Returns the members of a list that have their own copy, or a hint on a fallback that substitutes for no other member of
+    /// the list.
     fn covered(
         &self,
         list: &List,
@@ -273,8 +278,8 @@ impl WriteQuorum {
         covered
     }
 
-    /// Finds a fallback for a member, if need be by giving another member another of its fallbacks (augmenting paths
-    /// of a bipartite matching), so that as many members as possible have one. Hints of one write are few.
+    /// Assigns a fallback to a member, reassigning other members to their other fallbacks if necessary (an augmenting path in a
+    /// bipartite matching). This maximises the number of covered members, and is cheap because a write has few hints.
     fn stand_in(
         &self,
         list: &List,
@@ -305,7 +310,7 @@ impl WriteQuorum {
     }
 }
 
-/// Counts the answers to one read.
+/// Counts the responses to one read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReadQuorum {
     list: List,
@@ -314,21 +319,20 @@ pub struct ReadQuorum {
 }
 
 impl ReadQuorum {
-    /// A read that no replica has answered yet, of which r members of the list must. r is capped at the list's length and
-    /// is at least one.
+    /// Starts counting a read that needs responses from r members of the list. r is capped at the list's length and is at least
+    /// one.
     #[must_use]
     pub fn new(list: &[MemberIndex], r: usize) -> Self {
         Self { list: List::new(list, r), answered: Vec::new(), failed: Vec::new() }
     }
 
-    /// How many answers are needed.
+    /// Returns the number of responses required.
     #[must_use]
     pub fn needed(&self) -> usize {
         self.list.need
     }
 
-    /// A member has answered, or a fallback has answered with what it holds for the member. Members outside of the
-    /// list do not count.
+    /// Records a response from a member, or from a fallback on its behalf. Members outside the list are ignored.
     pub fn add_answer(&mut self, member: MemberIndex) -> Progress {
         if self.list.members.contains(&member) {
             add_new(&mut self.answered, member);
@@ -336,7 +340,7 @@ impl ReadQuorum {
         self.progress()
     }
 
-    /// A member has failed. Should it, or a fallback for it, answer late, that counts all the same.
+    /// Records that a member has failed. A later response from the member or its fallback still counts.
     pub fn add_failure(&mut self, member: MemberIndex) -> Progress {
         if self.list.members.contains(&member) {
             add_new(&mut self.failed, member);
@@ -344,7 +348,7 @@ impl ReadQuorum {
         self.progress()
     }
 
-    /// Where the read stands.
+    /// Returns the state of the read.
     #[must_use]
     pub fn progress(&self) -> Progress {
         let open = |member: &&MemberIndex| self.answered.contains(member) || !self.failed.contains(member);
@@ -352,7 +356,7 @@ impl ReadQuorum {
         self.list.progress(0, self.answered.len(), possible)
     }
 
-    /// Members of the list that have not answered, in the list's order.
+    /// Returns the members that have not responded, in list order.
     #[must_use]
     pub fn missing(&self) -> Vec<MemberIndex> {
         let silent = |member: &&MemberIndex| !self.answered.contains(member);
@@ -360,7 +364,7 @@ impl ReadQuorum {
     }
 }
 
-/// Adds what is not there yet.
+/// Appends `new` unless it is already present.
 fn add_new<T: PartialEq>(known: &mut Vec<T>, new: T) {
     if !known.contains(&new) {
         known.push(new);

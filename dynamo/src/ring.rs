@@ -1,7 +1,7 @@
-//! The ring document: the only thing that tells nodes about placement.
+//! The ring document: the nodes' only source of placement information.
 //!
-//! It is small, versioned by its [epoch](Ring::epoch) and complete. The operator publishes it, nodes persist it and
-//! pass it on to each other; the highest epoch is in force.
+//! The document is small, self-contained, and versioned by its [epoch](Ring::epoch). The operator publishes it, and nodes persist
+//! it and forward it to each other. The highest epoch wins.
 
 mod document;
 mod view;
@@ -14,30 +14,30 @@ use crate::token::{HashKey, PartitionCount};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-/// Bytes a second that a node sends, and receives, by copying, unless the document says otherwise.
+/// Default limit on the rate at which a node sends, and receives, copied data, in bytes per second.
 pub const COPY_BYTES_PER_SECOND: u64 = 64 << 20;
 
-/// The level that every version of nodes can read. Its documents do not name it.
+/// The data level that every release can read. Documents at this level omit the level field.
 pub const LEVEL_FIRST: u32 = 1;
 
-/// The level from which on fields of a hash may expire by themselves. The one before it has collections that are spread over several
-/// keys.
+/// The data level from which hash fields can expire individually. The preceding level added collections that span several keys.
 pub const LEVEL_EXPIRING_FIELDS: u32 = 3;
 
-/// The level from which nodes store internal keys that earlier releases would misread, such as those of commands in flight between hash
-/// slots, and remove [needless](crate::object::Object::needless_notes) entries of version vectors.
+/// The data level from which nodes store internal keys that earlier releases would misread, such as those of commands in flight
+/// between hash slots, and prune [obsolete](crate::object::Object::needless_notes) version vector entries.
 pub const LEVEL_NOTES: u32 = 4;
 
-/// The level from which nodes split their stores into shards. Until the next release, other new formats may use it too.
+/// The data level from which nodes split their stores into shards. Until the next release, other new formats may use it too.
 pub const LEVEL_SHARDS: u32 = 5;
 
-/// The level from which a plain write has [one timestamp](crate::dating), however often it is sent. Earlier releases would give it another.
+/// The data level from which a plain write keeps [one timestamp](crate::dating) across all retries. Earlier releases would assign
+/// a new one.
 pub const LEVEL_SINGLE_TIMESTAMP: u32 = LEVEL_SHARDS;
 
-/// The level from which transactions over several hash slots are [atomic](crate::transaction#several-slots).
+/// The data level from which transactions across hash slots are [atomic](crate::transaction#several-slots).
 pub const LEVEL_ATOMIC: u32 = LEVEL_SHARDS;
 
-/// The highest level that this version can read.
+/// The highest data level that this release can read.
 pub const LEVEL_NEWEST: u32 = LEVEL_SHARDS;
 
 /// One version of the placement of a cluster's partitions.
@@ -45,23 +45,24 @@ pub const LEVEL_NEWEST: u32 = LEVEL_SHARDS;
 pub struct Ring {
     /// UID of the `KeyValueCluster`; a node refuses another cluster's ring.
     pub cluster: Uuid,
-    /// Version of this document. Grows by one with each published change; a node refuses an older one.
+    /// Version of this document. It increases by one with each published change, and a node refuses an older one.
     pub epoch: u64,
-    /// What nodes may write, so that every member can read it: see [`LEVEL_NEWEST`]. It never goes down.
+    /// The data level, which restricts nodes to formats that every member can read: see [`LEVEL_NEWEST`]. It never decreases.
     pub level: u32,
-    /// The level at which the ring was created, which decides defaults that differ between releases. Unknown below [`LEVEL_ATOMIC`].
+    /// The data level at which the ring was created, which selects the defaults that differ between releases. `None` below
+    /// [`LEVEL_ATOMIC`].
     pub created_at_level: Option<u32>,
     /// Replication factor and default quorums.
     pub quorums: Quorums,
-    /// Bytes a second that each node sends, and receives, at most by copying data to where it belongs.
+    /// Maximum rate at which each node sends, and receives, copied data, in bytes per second.
     pub copy_bytes_per_second: u64,
     /// Key of the `SipHash` that spreads keys inside a hash slot.
     pub hash_key: HashKey,
-    /// Every member by ascending [`Member::index`], the leaving ones included.
+    /// All members, including leaving ones, by ascending [`Member::index`].
     pub members: Vec<Member>,
-    /// Where each of the Q partitions lives. The length is a power of two, 16 ≤ Q ≤ 16384.
+    /// The placement of each of the Q partitions. The length is a power of two, 16 ≤ Q ≤ 16384.
     pub partitions: Vec<Placement>,
-    /// Where the partitions shall live, while a rebalance is under way.
+    /// The target placement, while a rebalance is in progress.
     pub target: Option<Target>,
 }
 
@@ -70,16 +71,16 @@ pub struct Ring {
 pub struct Quorums {
     /// Replication factor: how many distinct members hold each item.
     pub n: u8,
-    /// How many replicas a read asks.
+    /// Number of replicas that a read queries.
     pub r: u8,
-    /// How many replicas must have a write durably before it is acknowledged.
+    /// Number of replicas that must store a write durably before it is acknowledged.
     pub w: u8,
-    /// Whether a fallback's durable hint may stand in for an unreachable replica.
+    /// Whether a durable hint on a fallback may substitute for an unreachable replica (sloppy quorum).
     pub sloppy: bool,
 }
 
 impl Default for Ring {
-    /// Without members and partitions.
+    /// A ring with no members or partitions.
     fn default() -> Self {
         Self {
             cluster: Uuid::nil(),
@@ -97,14 +98,14 @@ impl Default for Ring {
 }
 
 impl Default for Quorums {
-    /// Majorities of three.
+    /// Three replicas, with majority quorums.
     fn default() -> Self {
         Self { n: 3, r: 2, w: 2, sloppy: true }
     }
 }
 
 impl Default for Member {
-    /// One without a name or addresses.
+    /// A member with no name or addresses.
     fn default() -> Self {
         Self {
             index: MemberIndex(0),
@@ -121,10 +122,10 @@ impl Default for Member {
 }
 
 impl Quorums {
-    /// How many members of a list of this length a read asks, and how many a write needs.
+    /// Returns the read and write quorum for a list of this length.
     ///
-    /// While n changes, some lists have the old length and some the new. Both numbers keep their distance from a
-    /// majority, and wherever r + w > n promises that a read meets the last write, they meet in the list too.
+    /// While n changes, some lists have the old length and others the new one. Each quorum keeps its offset from a majority. If
+    /// `r + w > n`, the returned quorums overlap too, so that reads still see the last write.
     ///
     /// ```
     /// # use dynamo::ring::Quorums;
@@ -146,8 +147,8 @@ impl Quorums {
         (reading.max(meets), writing)
     }
 
-    /// How many members of a list of this length every read asks at least, and how many at least have each acknowledged write. Where
-    /// r or w is more than a majority, a majority is enough for a transaction.
+    /// Returns the smallest read and write quorum that any operation uses on a list of this length. Transactions need only a
+    /// majority, even if r or w is larger.
     #[must_use]
     pub fn least_of_list(&self, members: usize) -> (usize, usize) {
         let ((r, w), majority) = (self.of_list(members), members / 2 + 1);
@@ -159,11 +160,11 @@ impl Quorums {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Member {
-    /// Position in this document, never used by two members of one document.
+    /// The member's number, which is unique within a document.
     pub index: MemberIndex,
-    /// Identity of the data directory. A lost volume is a new incarnation and thereby another member.
+    /// Identity of the data directory. A node that loses its volume gets a new incarnation, and so becomes a different member.
     pub incarnation: Uuid,
-    /// Name for people, such as the pod's name.
+    /// Human-readable name, such as the pod's name.
     pub name: String,
     /// `host:port` of the peer protocol.
     #[serde(rename = "peer")]
@@ -177,52 +178,52 @@ pub struct Member {
     /// Share of the ring relative to the other members; 1 unless nodes are unequal.
     #[serde(default = "document::one", skip_serializing_if = "document::is_one")]
     pub weight: u32,
-    /// Whether it is on its way in, in, or on its way out.
+    /// Whether the member is joining, active or leaving.
     pub state: MemberState,
-    /// Whether its data is destroyed for certain: nothing waits for it, and nothing can be copied from it.
+    /// Whether the member's data is known to be destroyed. No operation waits for such a member or copies from it.
     #[serde(default, skip_serializing_if = "document::is_false")]
     pub gone: bool,
 }
 
-/// What a member is to the ring.
+/// The lifecycle state of a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum MemberState {
-    /// Wanted, and not yet in any effective preference list.
+    /// Desired, but not yet in any serving preference list.
     Joining,
-    /// Wanted and serving.
+    /// Desired and serving.
     Active,
-    /// Not wanted any more; it serves what it still holds until that has moved.
+    /// No longer desired. The member serves its remaining partitions until they have moved.
     Leaving,
 }
 
-/// Where one partition lives.
+/// The replicas of one partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Placement {
-    /// The effective preference list, clockwise; its head owns the virtual node.
+    /// The serving preference list, in clockwise order. Its first member owns the partition.
     pub preference: Vec<MemberIndex>,
-    /// The second list, while the partition moves.
+    /// The pending list, while the partition moves.
     pub pending: Option<PendingReplicas>,
-    /// Epoch of the document in which both became what they are. So two documents of a ring agree about a partition if
-    /// and only if they say the same here; and while it moves, this names the very step of the move.
+    /// The placement epoch: the ring epoch in which either list last changed. Two documents of a ring agree about a partition if
+    /// and only if this number is equal. During a move, it identifies the step.
     pub epoch: u64,
 }
 
-/// The other list of a moving partition; writes go to both lists.
+/// The pending list of a moving partition. Writes go to both the serving and the pending list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PendingReplicas {
-    /// The list that fills, or the one that retires.
+    /// The new list while it is filling, or the old list while it is retiring.
     pub list: Vec<MemberIndex>,
-    /// Which of the two.
+    /// Whether `list` is filling or retiring.
     pub phase: Phase,
 }
 
-/// How far the move of a partition is.
+/// The phase of a partition's move.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
-    /// The other list is the new one and is still being filled; reads use the old one.
+    /// The pending list is the new one, and is still copying data. Reads use the old list.
     Filling,
-    /// The other list is the old one; reads use the new one.
+    /// The pending list is the old one. Reads use the new list.
     Retiring,
 }
 
@@ -230,14 +231,14 @@ pub enum Phase {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Target {
-    /// Wanted owner of each partition.
+    /// Desired owner of each partition.
     #[serde(serialize_with = "document::put_list", deserialize_with = "document::list")]
     pub owners: Vec<MemberIndex>,
-    /// Epoch in which this target was set; names the rebalance.
+    /// The epoch in which this target was set, which identifies the rebalance.
     pub epoch: u64,
-    /// Replica moves (partition, new holder) that stood between the lists and the target when it was set.
+    /// Number of replica moves needed to reach the target when it was set. Each is one partition copied to one new replica.
     pub replica_moves: u32,
-    /// The least number of replica moves that any placement as good as the target would have taken.
+    /// Lower bound on the replica moves for any equally balanced placement.
     pub replica_moves_min: u32,
 }
 
@@ -248,7 +249,7 @@ impl Ring {
         u32::try_from(self.partitions.len()).ok().and_then(|count| PartitionCount::new(count).ok())
     }
 
-    /// Whether a list names a member whose data is gone, so that its replicas have yet to be restored.
+    /// Returns whether a serving list contains a member whose data is destroyed, so that some replicas must still be rebuilt.
     #[must_use]
     pub fn lacks_copies(&self) -> bool {
         self.partitions.iter().any(|placement| placement.preference.iter().any(|&index| self.is_gone(index)))
@@ -272,19 +273,19 @@ impl Ring {
         self.members.iter().find(|member| member.incarnation == incarnation)
     }
 
-    /// Owner of each partition: the head of its effective preference list.
+    /// Returns the owner of each partition: the first member of its serving list.
     #[must_use]
     pub fn owners(&self) -> Vec<MemberIndex> {
         self.partitions.iter().filter_map(|placement| placement.preference.first().copied()).collect()
     }
 
-    /// How many partitions name this member in either of their lists.
+    /// Returns the number of partitions that have this member in either list.
     #[must_use]
     pub fn listed(&self, index: MemberIndex) -> usize {
         self.partitions.iter().filter(|placement| placement.names(index)).count()
     }
 
-    /// Whether a member is leaving and in no list any more. Its data is not used.
+    /// Returns whether the member is leaving and no longer in any list, so that its data is unused.
     #[must_use]
     pub fn is_released(&self, index: MemberIndex) -> bool {
         self.member(index).is_some_and(|member| member.state == MemberState::Leaving) && self.listed(index) == 0
@@ -307,7 +308,8 @@ impl Placement {
             || self.pending.as_ref().is_some_and(|pending| pending.list.contains(&index))
     }
 
-    /// Whether the member has what was written to the partition, or had the chance to: one that is still being filled has not.
+    /// Returns whether the member is in the serving or the retiring list, and so is expected to have the partition's data. A
+    /// member that is still filling is not.
     #[must_use]
     pub fn serves(&self, index: MemberIndex) -> bool {
         let retires =
@@ -315,7 +317,7 @@ impl Placement {
         self.preference.contains(&index) || self.pending.as_ref().is_some_and(retires)
     }
 
-    /// Every member of either list, each once, the effective list first.
+    /// Returns the distinct members of both lists, starting with the serving list.
     #[must_use]
     pub fn holders(&self) -> Vec<MemberIndex> {
         let mut holders = self.preference.clone();
@@ -325,10 +327,11 @@ impl Placement {
         holders
     }
 
-    /// Whether the other list may only serve reads once this member has said that it has what it needs: it is new, and
-    /// has to copy the partition; or the list gets shorter, so that of the w members that have a write too few may stay.
-    /// Then members that stay compare with the others first. (Where as many come as go this is not needed: each newcomer
-    /// has met enough of the old list to have the write in the place of one that goes.)
+    /// Returns whether this member must report the partition as synced before the filling list may serve reads.
+    ///
+    /// A new member must copy the partition. If the list shrinks, the remaining members must also sync with the others, because
+    /// too few of the w members that have a write might remain. This is unnecessary if each departing member is replaced: every
+    /// new member has copied from enough of the old list to have the write.
     #[must_use]
     pub fn is_to_sync(&self, index: MemberIndex) -> bool {
         let filling = self.pending.as_ref().filter(|pending| pending.phase == Phase::Filling);
@@ -339,7 +342,7 @@ impl Placement {
     }
 }
 
-/// Whether two lists of distinct members name the same members.
+/// Returns whether two lists without duplicates contain the same members.
 #[must_use]
 pub fn same_set(a: &[MemberIndex], b: &[MemberIndex]) -> bool {
     a.len() == b.len() && a.iter().all(|index| b.contains(index))

@@ -1,10 +1,9 @@
-//! Tokens: where a key lies on the ring, and which partition that is.
+//! Tokens: the position of a key on the ring, and the partition that contains it.
 //!
-//! The ring is the circle of 64-bit numbers. A key's token has its Redis Cluster hash slot in the top 14 bits, so
-//! every Redis Cluster client can find the partition of a key by itself, and a keyed hash in the low
-//! 50 bits, so keys of one slot are spread and have an order. Partitions are Q equal arcs of the circle, Q a power
-//! of two (Dynamo, `DeCandia` et al., SOSP 2007, §6.2, strategy 3): the partition of a token is its top log2 Q bits,
-//! and because Q ≤ 16384 a hash slot never straddles two partitions.
+//! The ring is the circle of 64-bit numbers. The top 14 bits of a key's token are its Redis Cluster hash slot, so any Redis
+//! Cluster client can find the key's partition. The low 50 bits are a keyed hash, which spreads and orders the keys within a
+//! slot. Partitions are Q equal arcs of the circle, where Q is a power of two (Dynamo, `DeCandia` et al., SOSP 2007, §6.2,
+//! strategy 3). A token's partition is its top log2 Q bits. Because Q ≤ 16384, a hash slot never straddles two partitions.
 
 use crc::{CRC_16_XMODEM, Crc, Table};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
@@ -17,12 +16,12 @@ use std::str::FromStr;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Token(pub u64);
 
-/// `SipHash` key of a cluster: drawn once from a good source of randomness and never changed, so that nobody outside
-/// can choose keys that all land on one spot of a slot. Written as 32 lower-case hexadecimal digits.
+/// The `SipHash` key of a cluster, written as 32 lower-case hexadecimal digits. It is generated once from a secure random source
+/// and never changes. This keeps an attacker from choosing keys that collide within a slot.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct HashKey(pub [u8; 16]);
 
-/// A text that is not a hash key. Nothing of it was used.
+/// The text is not a valid hash key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a hash key is 32 hexadecimal digits")]
 pub struct HashKeyError;
@@ -33,21 +32,21 @@ pub const SLOTS: u16 = 16384;
 /// Bits of a token below the hash slot.
 const SLOT_SHIFT: u32 = 50;
 
-// A 16-lane table: slicing is what makes the checksum cheap next to everything else a request does.
+// A slice-by-16 table makes the checksum cheap compared to the rest of a request.
 const CRC16: Crc<u16, Table<16>> = Crc::<u16, Table<16>>::new(&CRC_16_XMODEM);
 
-/// Hash slot of a key: CRC16/XMODEM mod 16384 of its hash tag, or of the whole key if it has none.
+/// Returns the hash slot of a key: CRC16/XMODEM mod 16384 of its hash tag, or of the whole key if it has none.
 ///
-/// The tag is what stands between the first `{` and the first `}` after it, if that is not empty (Redis Cluster
-/// specification, "Hash tags"): keys with the same tag share a slot, hence a partition and its replicas.
+/// The tag is the text between the first `{` and the next `}`, if that is not empty (Redis Cluster specification, "Hash tags").
+/// Keys with the same tag share a slot, and therefore a partition and its replicas.
 #[must_use]
 pub fn slot(key: &[u8]) -> u16 {
     CRC16.checksum(hash_tag(key).unwrap_or(key)) % SLOTS
 }
 
 impl Token {
-    /// Token of a key: top 14 bits its [`slot`], low 50 bits the low 50 bits of SipHash-1-3 (Aumasson and Bernstein
-    /// 2012) of the whole key, hash tag or not.
+    /// Returns the token of a key. The top 14 bits are its [`slot`]. The rest are the low 50 bits of SipHash-1-3 (Aumasson and
+    /// Bernstein 2012) of the whole key, even if it has a hash tag.
     #[must_use]
     pub fn of(hash_key: &HashKey, key: &[u8]) -> Self {
         let mut hasher = SipHasher13::new_with_key(&hash_key.0);
@@ -59,7 +58,7 @@ impl Token {
     /// Hash slot that the token lies in.
     #[must_use]
     pub fn slot(self) -> u16 {
-        // Fourteen bits remain, so nothing is cut off.
+        // Only 14 bits remain, so the cast is lossless.
         (self.0 >> SLOT_SHIFT) as u16
     }
 }
@@ -68,23 +67,23 @@ impl Token {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PartitionCount(u32);
 
-/// A number that no ring can have as its number of partitions.
+/// An invalid number of partitions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0} partitions: must be a power of two between 16 and 16384")]
 pub struct PartitionCountError(pub u32);
 
 impl Default for PartitionCount {
-    /// The fewest.
+    /// The minimum.
     fn default() -> Self {
         Self(16)
     }
 }
 
 impl PartitionCount {
-    /// Checks a number of partitions.
+    /// Validates a number of partitions.
     ///
     /// # Errors
-    /// [`PartitionCountError`] unless it is a power of two between 16 and 16384.
+    /// Fails with [`PartitionCountError`] unless it is a power of two between 16 and 16384.
     pub fn new(count: u32) -> Result<Self, PartitionCountError> {
         let possible = count.is_power_of_two() && (16..=u32::from(SLOTS)).contains(&count);
         if possible { Ok(Self(count)) } else { Err(PartitionCountError(count)) }
@@ -96,7 +95,7 @@ impl PartitionCount {
         self.0
     }
 
-    /// Its logarithm to base 2: how many top bits of a token name the partition.
+    /// Returns log2 Q: the number of top bits of a token that identify its partition.
     #[must_use]
     pub fn bits(self) -> u32 {
         self.0.trailing_zeros()
@@ -106,11 +105,11 @@ impl PartitionCount {
 /// Partition that a token lies in: its top log2 Q bits.
 #[must_use]
 pub fn partition(token: Token, count: PartitionCount) -> u32 {
-    // At most fourteen bits remain, so nothing is cut off.
+    // At most 14 bits remain, so the cast is lossless.
     (token.0 >> (u64::BITS - count.bits())) as u32
 }
 
-/// First token of a partition. `partition` is below Q; of a larger number the excess bits are lost.
+/// Returns the first token of a partition. `partition` must be below Q; higher bits are discarded.
 #[must_use]
 pub fn first_token(partition: u32, count: PartitionCount) -> Token {
     Token(u64::from(partition) << (u64::BITS - count.bits()))
@@ -130,14 +129,14 @@ pub fn slots(partition: u32, count: PartitionCount) -> std::ops::Range<usize> {
     first..first + width
 }
 
-/// First and last token of a hash slot, both included.
+/// Returns the first and last token of a hash slot, inclusive.
 #[must_use]
 pub fn slot_tokens(slot: u16) -> (u64, u64) {
     let first = u64::from(slot) << SLOT_SHIFT;
     (first, first | ((1 << SLOT_SHIFT) - 1))
 }
 
-/// What stands between the first `{` of a key and the first `}` after it, if that is not empty: see [`slot`].
+/// Returns the text between the key's first `{` and the next `}`, if that is not empty: see [`slot`].
 #[must_use]
 pub fn hash_tag(key: &[u8]) -> Option<&[u8]> {
     let open = key.iter().position(|&byte| byte == b'{')?;
@@ -153,7 +152,7 @@ impl fmt::Display for HashKey {
 }
 
 impl fmt::Debug for HashKey {
-    /// Says only that there is a key: logs are read by more people than may choose where keys collide.
+    /// Redacts the key, because anyone who can read it in a log could craft colliding keys.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("HashKey(..)")
     }
@@ -163,7 +162,7 @@ impl FromStr for HashKey {
     type Err = HashKeyError;
 
     fn from_str(text: &str) -> Result<Self, HashKeyError> {
-        // A number may also begin with a sign.
+        // `from_str_radix` would accept a leading plus sign.
         if text.len() != 32 || text.starts_with('+') {
             return Err(HashKeyError);
         }

@@ -1,51 +1,53 @@
-//! Transactions on a hash slot: steps that read and write several keys of it at a majority of its holders or not at all,
-//! and that need no particular node.
+//! Transactions on a hash slot: operations that atomically read and write several of its keys on a majority of its replicas, and
+//! that depend on no particular node.
 //!
-//! Each slot is one register of `CASPaxos` (Rystsov, "`CASPaxos`: Replicated State Machines without logs", 2018), which holds
-//! nothing but the last [batch](Proposal::items): whole objects, to be merged into the data once the batch is decided.
+//! Each slot is one `CASPaxos` register (Rystsov, "`CASPaxos`: Replicated State Machines without logs", 2018). The register holds
+//! only the last [batch](Proposal::items): whole objects, which are merged into the data once the batch is decided.
 //!
-//! 1. *Prepare.* Any holder can lead. It takes a [`BallotNumber`] that was never used, and has a quorum of holders promise to accept
-//!    nothing of a lower one. The latest batch that any of them has accepted is proposed once more, unless all of them have accepted it
-//!    in the same place.
-//! 2. *Accept.* For each batch it reads the keys from a quorum, runs the program in memory, and proposes what that wrote. A
-//!    program that wrote nothing is done: the read has shown that no higher ballot was promised. The leader keeps its ballot for the
-//!    next transactions.
-//! 3. *Decided.* Holders keep the batch beside the data until they hear that it is decided, with the next proposal at the latest.
-//!    A read of one of its keys meanwhile is [held back](Record::undecided_item).
+//! 1. *Prepare.* Any replica can take over as the leader. It chooses an unused [`BallotNumber`], and has a quorum of replicas
+//!    promise to accept nothing from a lower ballot. It then re-proposes the latest batch that any of them has accepted, unless
+//!    all of them have accepted it in the same proposal.
+//! 2. *Accept.* For each batch, the leader reads the keys from a quorum, executes the program in memory, and proposes its writes.
+//!    A read-only program needs no proposal, because the read has shown that no higher ballot was promised. The leader keeps its
+//!    ballot for subsequent transactions.
+//! 3. *Decided.* Replicas store the batch apart from the data until they learn that it is decided, at the latest from the next
+//!    proposal. Until then, a read of one of its keys [waits](Record::undecided_item).
 //!
-//! Reading takes a round trip, which is left out [where it can be](Lists::allows_own_copies): the leader runs the program over its
-//! own copies, and holders accept the batch only if theirs are the same. It accepts the batch itself only after another one has: else one
-//! that was away, and lacks something, could accept alone what others would finish for it after its end. If too many differ, the
-//! ballot has ended, and the next one reads.
+//! The read costs a round trip, which is skipped [where possible](Lists::allows_own_copies): the leader executes the program on
+//! its local copies, and replicas accept the batch only if their copies match. The leader accepts such a batch only after another
+//! replica has. Otherwise a leader with stale copies could accept a wrong batch alone, and after its crash the next leader would
+//! complete that batch. If too many replicas differ, the ballot ends, and the next ballot reads from a quorum.
 //!
-//! A leader whose ballot is lost after it has proposed a batch cannot know whether that will be decided. It takes over once more,
-//! has what it finds decided, and reads the keys: nothing that a key has been through is ever forgotten by its object, so they tell,
-//! however many batches came in between. If the batch is not part of them, it never will be, and its transactions run again.
+//! A leader that loses its ballot after proposing a batch cannot know whether the batch will be decided. It takes over again,
+//! completes any batch that it finds, and reads the keys. An object never forgets the events that it has seen, so the objects
+//! show whether the batch was applied, however many batches followed it. If it was not applied, it never will be, and its
+//! transactions are executed again.
 //!
-//! A batch that is neither the one proposed nor the one decided before it has to make room when a proposal arrives. Either it
-//! was never decided, and cannot be any more, or another was decided after it: then a quorum has merged it into its data, in
-//! the same commit in which they accepted the other one. The holder cannot tell, so it first [reads](Proposer::of_holder) the
-//! keys of that batch from a quorum. Else a plain read that it answers, and that has met no other holder of the batch, would
-//! miss what was answered before it began.
+//! A proposal may displace an accepted batch that is neither the proposed batch nor its predecessor. There are two cases. Either
+//! the displaced batch was never decided, and no longer can be. Or it was decided and followed by another, and a quorum merged it
+//! into the data in the commit that accepted its successor. The replica cannot distinguish these cases, so it first
+//! [reads](Proposer::of_holder) the keys of the displaced batch from a quorum. Otherwise a plain read whose quorum includes no
+//! other replica with that batch could miss a write that was acknowledged before the read started.
 //!
-//! While the lists of a slot's partition change, it is read by the list that serves, and a batch needs a quorum of each list.
-//! Records are never copied. So before a new list serves, one batch has to be decided by both for each slot that has had any;
-//! see [`Record::is_decided_since`].
+//! While a slot's partition moves, reads use the serving list, and a batch needs a quorum of each list. Records are never copied.
+//! Before a new list serves, both lists must therefore decide one batch for each slot that has ever had one: see
+//! [`Record::is_decided_since`].
 //!
 //! # Several slots
 //!
-//! A transaction over several slots executes in a batch of one of them, its *home slot*, and is committed in two phases. Each other slot
-//! accepts its part as an *intent*: a batch with a [`Condition`]. Then the home slot decides a batch that also writes its *commit record*,
-//! a hidden key, which meets the condition. An intent is decided only when its condition is known to be met.
+//! A transaction across several slots executes in a batch of one of them, its *home slot*, and uses two-phase commit. Each other
+//! slot accepts its part as an *intent*: a batch with a [`Condition`]. The home slot then decides a batch that also writes its
+//! *commit record*, a hidden key, which satisfies the condition. An intent is decided only when its condition is known to be
+//! satisfied.
 //!
-//! * A leader proposes nothing after an intent until it is committed. To abort, it gives up its ballot.
-//! * The leader of the home slot gives up its ballot, too, so that no later commit meets the condition.
-//! * A leader that takes over and finds an intent is [in doubt](Step::InDoubt) until the home slot reports the outcome.
+//! * After an intent, a leader proposes nothing until the intent is committed. To abort, it abandons its ballot.
+//! * On an abort, the leader of the home slot abandons its ballot too, so that no later commit can satisfy the condition.
+//! * A new leader that finds an intent is [in doubt](Step::InDoubt) until the home slot reports the outcome.
 //! * The home slot reports an abort only after a quorum has accepted a batch in a [later ballot](Proposer::has_fenced).
 //!
-//! What is here are both sides as values: [`Record`], the memory of a holder, and [`Proposer`], a leader for as long as
-//! its ballot lasts. `examples/write.rs` shows each step
-//! of a write; `tests/transaction` has crashes, lost messages and lists that move come in between.
+//! This module implements both roles as state machines: [`Record`] is a replica's acceptor state, and [`Proposer`] is a leader
+//! for the duration of one ballot. `examples/write.rs` shows each step of a write. `tests/transaction` adds crashes, lost
+//! messages and partition moves.
 
 mod codec;
 mod proposer;
@@ -57,17 +59,17 @@ pub use record::{Record, Rejection};
 use crate::object::{Actor, Object};
 use bytes::Bytes;
 
-/// Names the ballot of one leader. Of two, the higher one wins.
+/// Identifies the ballot of one leader. The higher of two ballots wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BallotNumber {
-    /// Higher than that of every ballot that the leader has heard of.
+    /// Higher than the counter of every ballot that the leader knows of.
     pub counter: u64,
-    /// The actor of all that is written in this ballot. Its birth is a new one, so that no ballot is ever used twice.
+    /// The actor for all writes in this ballot. It has a new birth, so that no ballot is ever used twice.
     pub actor: Actor,
 }
 
 impl BallotNumber {
-    /// A ballot above another one.
+    /// Returns a ballot that is higher than `other`.
     #[must_use]
     pub fn above(other: Self, actor: Actor) -> Self {
         Self { counter: other.counter + 1, actor }
@@ -75,22 +77,22 @@ impl BallotNumber {
 }
 
 impl Default for BallotNumber {
-    /// Below all that are used.
+    /// Lower than every ballot in use.
     fn default() -> Self {
         Self { counter: 0, actor: Actor { incarnation: 0, birth: 0 } }
     }
 }
 
-/// Names a batch: the ballot in which it was proposed first, and its number there.
+/// Identifies a batch by the ballot in which it was first proposed, and its sequence number in that ballot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BatchId {
     /// The ballot.
     pub ballot: BallotNumber,
-    /// The number, counted from one.
+    /// The sequence number, starting at 1.
     pub number: u64,
 }
 
-/// A key and its object, encoded; no bytes stand for no object.
+/// A key and its encoded object. Empty bytes mean that there is no object.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Item {
     /// The key.
@@ -105,79 +107,79 @@ impl Item {
     }
 }
 
-/// The condition of an intent: that one attempt of a transaction over several slots commits.
+/// The condition of an intent: that a particular attempt of a cross-slot transaction commits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Condition {
     /// The home slot.
     pub home: u16,
     /// The only ballot of the home slot in which the attempt can commit.
     pub ballot: BallotNumber,
-    /// How many events of that ballot's actor the commit record has seen after the commit.
+    /// The counter of that ballot's actor in the commit record after the commit.
     pub counter: u64,
 }
 
 impl Condition {
-    /// Whether a copy of the commit record proves the commit. A copy that does not may be stale.
+    /// Returns whether this copy of the commit record proves the commit. `false` proves nothing, because the copy may be stale.
     #[must_use]
     pub fn is_met_by(&self, commit_record: &Object) -> bool {
         commit_record.seen_of(self.ballot.actor) >= self.counter
     }
 }
 
-/// A batch that a leader wants accepted.
+/// A batch that a leader asks the replicas to accept.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Proposal {
     /// The leader's ballot.
     pub ballot: BallotNumber,
-    /// Its number in this ballot.
+    /// The proposal's sequence number in this ballot.
     pub number: u64,
-    /// Epoch since which the lists are those whose members are to accept it.
+    /// The placement epoch of the lists that must accept the proposal.
     pub placement_epoch: u64,
-    /// The batch, which keeps its name when another leader proposes it again.
+    /// The batch's ID, which stays the same when another leader re-proposes it.
     pub id: BatchId,
-    /// What the batch writes.
+    /// The batch's writes.
     pub items: Vec<Item>,
-    /// The batch decided before it.
+    /// The previous decided batch.
     pub previous: Option<BatchId>,
-    /// The keys of that one, with what they hold now for those holders that have not accepted it.
+    /// The keys of the previous batch. For replicas that have not accepted that batch, their current objects are included.
     pub before: Vec<Item>,
-    /// Makes it an intent, which a quorum does not decide by accepting it.
+    /// If set, the batch is an intent: acceptance by a quorum does not decide it.
     pub condition: Option<Condition>,
 }
 
-/// What a leader sends to a holder.
+/// A request from a leader to a replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Message {
-    /// Promise to accept nothing of a lower ballot, durably, and tell what was accepted last.
+    /// Durably promise to accept nothing from a lower ballot, and return the last accepted proposal.
     Prepare(BallotNumber),
-    /// Tell what these keys hold.
+    /// Return the objects of these keys.
     Read {
         /// The leader's ballot.
         ballot: BallotNumber,
-        /// The batch decided last, to be applied before.
+        /// The last decided batch, which the replica applies before it reads.
         decided: Option<BatchId>,
-        /// The keys, each with the hash of what the leader has.
+        /// The keys, each with the hash of the leader's copy.
         keys: Vec<(Bytes, u64)>,
     },
     /// Accept a batch, durably.
     Accept(Proposal),
-    /// The same, if these keys hold what the leader has, by its hash, once the batch before is applied. Else only that is.
+    /// Apply the previous batch, and then accept this one only if the local copies of these keys match the leader's hashes.
     AcceptIf(Proposal, Vec<(Bytes, u64)>),
     /// This batch is decided: apply it.
     Decided(BatchId),
 }
 
-/// What a holder answers.
+/// A replica's response to a leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
-    /// To [`Message::Prepare`]: what was accepted last.
+    /// Response to [`Message::Prepare`]: the last accepted proposal.
     Promised(Option<Proposal>),
-    /// To [`Message::Read`]: the objects in the order of their keys; `None`: what the leader has.
+    /// Response to [`Message::Read`]: the objects, in the order of the keys. `None` means that the copy matches the leader's.
     Objects(Vec<Option<Bytes>>),
-    /// To [`Message::Accept`] and [`Message::Decided`].
+    /// Response to [`Message::Accept`] and [`Message::Decided`].
     Accepted,
-    /// To any: a higher ballot was promised.
+    /// Response to any request: the replica has promised this higher ballot.
     Refused(BallotNumber),
-    /// To [`Message::AcceptIf`]: a key holds something else. Nothing was accepted.
+    /// Response to [`Message::AcceptIf`]: a key's copy differs from the leader's. Nothing was accepted.
     Differs,
 }

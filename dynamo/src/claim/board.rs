@@ -1,25 +1,25 @@
-//! Owners on the ring with everything that follows from them kept up to date, so that trying a change is cheap.
+//! An assignment of owners whose derived state is updated incrementally, so that evaluating a change is cheap.
 
 use super::crowding::Crowding;
 use super::problem::Problem;
 use crate::preference::Id;
 
-/// An arrangement of owners. Its lists are those of the walk.
+/// An arrangement of owners, with the preference lists that the clockwise walk derives from it.
 #[derive(Clone)]
 pub(super) struct Board<'a> {
     pub(super) problem: &'a Problem,
     owners: Vec<Id>,
     lists: Vec<Vec<Id>>,
-    /// How many partitions the walk of each list looks at.
+    /// Number of partitions that the walk visits for each list.
     reach: Vec<usize>,
     load: Vec<usize>,
     additions: usize,
-    /// Sum of squares of how far members' loads are outside of their bounds.
+    /// Sum of the squared distances by which the members' loads lie outside their bounds.
     uneven: usize,
     violated: Places,
     near: Places,
     crowding: Crowding,
-    /// Partitions looked at by walks so far: a measure of work that is the same on every machine.
+    /// Total number of partitions visited by walks: a machine-independent measure of work.
     work: usize,
 }
 
@@ -52,18 +52,18 @@ impl<'a> Board<'a> {
         &self.owners
     }
 
-    /// How far the arrangement is from perfect: what is wrong with it, weighted by how much it matters.
+    /// Returns the weighted sum of the arrangement's defects. Zero is perfect.
     pub(super) fn cost(&self) -> usize {
-        // Partitions whose list is not simply the next n owners, above the least possible.
+        // Spacing violations beyond the unavoidable minimum.
         let violations = self.violated.items.len().saturating_sub(self.problem.violations_min);
-        // What would stand in the way of the next change: partitions whose n-th successor has the same owner, so that
-        // n + 1 in a row are not distinct, or crowding.
+        // Obstacles to the next change: crowding, and partitions whose n-th successor has the same owner, so that n + 1
+        // consecutive owners are not distinct.
         let tight = self.near.items.len() + self.crowding.excess();
         let additions = self.additions.saturating_sub(self.problem.additions_min);
         24 * violations + tight + 32 * additions + self.uneven
     }
 
-    /// Additions to today's lists.
+    /// Returns the number of members added to the current lists, which is the number of replica moves.
     pub(super) fn additions(&self) -> usize {
         self.additions
     }
@@ -72,23 +72,23 @@ impl<'a> Board<'a> {
         self.work
     }
 
-    /// Partitions in violation.
+    /// Returns the partitions whose list is not simply the next n owners.
     pub(super) fn violated(&self) -> &[usize] {
         &self.violated.items
     }
 
-    /// Partitions whose n-th successor has the same owner.
+    /// Returns the partitions whose n-th successor has the same owner.
     pub(super) fn near(&self) -> &[usize] {
         &self.near.items
     }
 
-    /// How many partitions the walk from `p` looks at.
+    /// Returns the number of partitions that the walk from `p` visits.
     pub(super) fn reach(&self, p: usize) -> usize {
         self.reach[p]
     }
 
-    /// Changes the owner of a partition and everything that depends on it: the lists whose walk gets to `p`. The
-    /// walk from a partition never ends behind that of the next one, so these are the ones just before `p`.
+    /// Changes the owner of partition `p`, and updates the lists whose walk reaches `p`. A partition's walk never ends after its
+    /// successor's, so the affected lists are a contiguous run that ends at `p`.
     pub(super) fn set(&mut self, p: usize, owner: Id) {
         let q = self.owners.len();
         let mut first = 0;
@@ -110,7 +110,7 @@ impl<'a> Board<'a> {
         self.check_near((p + q - self.problem.rule.n % q) % q);
     }
 
-    /// Takes the list of `p` out of the account.
+    /// Subtracts the list of `p` from the totals.
     fn leave(&mut self, p: usize) {
         let list = std::mem::take(&mut self.lists[p]);
         for &member in &list {
@@ -122,7 +122,7 @@ impl<'a> Board<'a> {
         self.lists[p] = list;
     }
 
-    /// Walks the list of `p` and takes it into account.
+    /// Recomputes the list of `p` and adds it to the totals.
     fn enter(&mut self, p: usize) {
         let mut list = std::mem::take(&mut self.lists[p]);
         let reach = self.problem.rule.walk(&self.owners, p, &mut list);
@@ -152,7 +152,7 @@ impl<'a> Board<'a> {
     }
 }
 
-/// A set of partitions from which one can be drawn by position.
+/// A set of partitions that can be indexed by position, for random sampling.
 #[derive(Clone)]
 pub(super) struct Places {
     items: Vec<usize>,
@@ -173,7 +173,7 @@ impl Places {
         self.at[p] != usize::MAX
     }
 
-    /// Puts the partition in or takes it out.
+    /// Inserts the partition if `inside` is true, and removes it otherwise.
     pub(super) fn put(&mut self, p: usize, inside: bool) {
         if inside == self.has(p) {
             return;

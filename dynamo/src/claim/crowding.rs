@@ -1,23 +1,23 @@
-//! Crowding: which zones (or members, where zones are unknown) are so often near each other that one could not take
-//! over its share of the other's partitions.
+//! Crowding: pairs of zones (or of members, if zones are unknown) that are neighbours so often that one could not take over its
+//! share of the other's partitions.
 //!
-//! When a member leaves, its partitions go to others that have none within n − 1. With more than 2n members there is
-//! always one; with fewer, each must be absent from the neighbourhood of the others' partitions often
-//! enough. A ring in a fixed order is the worst case: the neighbours are always the same.
+//! When a member leaves, each of its partitions goes to a member that owns no partition within distance n − 1. With more than 2n
+//! members, there always is one. With fewer, each member must be absent from the neighbourhood of enough of the others'
+//! partitions. A ring in a fixed order is the worst case, because the neighbours are always the same.
 
 use super::problem::Problem;
 use crate::preference::Id;
 
-/// Counts of pairs of zones that are near each other, and by how much they are above what a leave can bear.
+/// Counts how often each pair of zones are neighbours, and by how much the counts exceed the limits that allow a member to leave.
 #[derive(Clone)]
 pub(super) struct Crowding {
     n: usize,
     /// Zone of each member.
     zone: Vec<usize>,
     zones: usize,
-    /// By pair (a, b): at how many partitions of a there is one of b within n − 1.
+    /// For each pair (a, b): the number of partitions of a that have a partition of b within distance n − 1.
     near: Vec<usize>,
-    /// By pair: the most that may be. Empty if crowding does not matter.
+    /// For each pair: the limit for `near`. Empty if crowding does not matter.
     near_max: Vec<usize>,
     excess: usize,
 }
@@ -27,11 +27,12 @@ impl Crowding {
         let fair = &problem.fair;
         let (n, zones) = (problem.rule.n, fair.zones.len());
         let mut near_max = Vec::new();
-        // Zones are a bit set below, and more than 2n of them always leave room.
+        // More than 2n zones are never crowded. The limit of 64 comes from the bit set in `each_pair`.
         if problem.rule.rounds == 0 && (n + 2..=2 * n).contains(&zones) && zones <= 64 {
             let owned = |zone: usize| fair.zones[zone].iter().map(|&member| problem.quotas[member]).sum::<usize>();
             for a in 0..zones {
-                // If one of a leaves, b's share of its partitions is b's share of all the others. Some margin.
+                // If a member of a leaves, b takes over its partitions in proportion to b's share of the remaining ones. The
+                // limit includes a 2% margin.
                 let rest = problem.q() - owned(a) / fair.zones[a].len();
                 let share = |b: usize| owned(a) * owned(b) / rest.max(1);
                 let max = |b: usize| owned(a).saturating_sub(share(b) + owned(a) / 50);
@@ -41,12 +42,12 @@ impl Crowding {
         Self { n, zone: fair.rule.zone.clone(), zones, near: vec![0; near_max.len()], near_max, excess: 0 }
     }
 
-    /// Sum of what pairs are above what they may be.
+    /// Returns the total by which the pairs exceed their limits.
     pub(super) fn excess(&self) -> usize {
         self.excess
     }
 
-    /// Takes partition `p` into account.
+    /// Adds partition `p` to the counts.
     pub(super) fn enter(&mut self, owners: &[Id], p: usize) {
         self.each_pair(owners, p, |near, max, excess| {
             *near += 1;
@@ -54,7 +55,7 @@ impl Crowding {
         });
     }
 
-    /// Takes partition `p` out of the account. Nothing around it may have changed since it was entered.
+    /// Subtracts partition `p` from the counts. The owners around it must not have changed since it was added.
     pub(super) fn leave(&mut self, owners: &[Id], p: usize) {
         self.each_pair(owners, p, |near, max, excess| {
             *excess -= usize::from(*near > max);

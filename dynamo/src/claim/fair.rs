@@ -1,9 +1,9 @@
-//! Fair shares, exactly: how many replicas and how many partitions each member should have.
+//! Exact fair shares: how many replicas and how many partitions each member should have.
 //!
-//! Replicas come first, since they are the load. A list takes n members, so n·Q replicas are shared out in
-//! proportion to weight, within what the walk can give: a zone of c members gives every list min(c, rounds) of them
-//! and at most one more, and a member is in a list once at most. Owned partitions follow as a share of 1/n of that,
-//! because in a ring with clean spacing a member is in n lists for each partition that it owns.
+//! Replicas are computed first, because they determine the load. Each list has n members, so n·Q replicas are distributed in
+//! proportion to weight, within the constraints of the walk: a zone of c members contributes min(c, rounds) members to every
+//! list, or at most one more, and a member appears in a list at most once. A member's share of owned partitions is 1/n of its
+//! replicas, because in a ring without spacing violations it is in n lists for each partition that it owns.
 
 use super::Candidate;
 use crate::preference::{Rule, Zone};
@@ -20,12 +20,12 @@ impl Ratio {
         Self { num: number, den: 1 }
     }
 
-    /// A divisor-th of it, rounded down.
+    /// Divides by `divisor`, rounding down.
     pub(super) fn floor(self, divisor: usize) -> usize {
         (self.num / (self.den * divisor as u128)) as usize
     }
 
-    /// A divisor-th of it, rounded up.
+    /// Divides by `divisor`, rounding up.
     pub(super) fn ceil(self, divisor: usize) -> usize {
         self.num.div_ceil(self.den * divisor as u128) as usize
     }
@@ -36,7 +36,7 @@ impl Ratio {
 pub(super) struct Fair {
     /// Number of partitions Q.
     pub(super) q: usize,
-    /// How lists would be read off if every member owned a partition.
+    /// The rule for building preference lists, assuming that every member owns a partition.
     pub(super) rule: Rule,
     /// Members of each zone, by position among the candidates.
     pub(super) zones: Vec<Vec<usize>>,
@@ -44,7 +44,7 @@ pub(super) struct Fair {
     pub(super) load: Vec<Ratio>,
     /// Fair number of replicas of each zone.
     pub(super) zone_load: Vec<Ratio>,
-    /// Least and greatest number of replicas that the walk gives a zone.
+    /// Minimum and maximum number of replicas that the walk can give each zone.
     pub(super) zone_bounds: Vec<(usize, usize)>,
 }
 
@@ -78,22 +78,22 @@ impl Fair {
         Self { q, rule, zones, load, zone_load, zone_bounds }
     }
 
-    /// Fewest replicas that a member may hold and still be balanced as well as whole partitions allow.
+    /// Returns the minimum number of replicas that a member has in a balanced ring, allowing for whole partitions.
     pub(super) fn load_min(&self, member: usize) -> usize {
         self.rule.n * self.load[member].floor(self.rule.n)
     }
 
-    /// Most replicas that a member may hold and still be balanced as well as whole partitions allow.
+    /// Returns the maximum number of replicas that a member has in a balanced ring, allowing for whole partitions.
     pub(super) fn load_max(&self, member: usize) -> usize {
         self.q.min(self.rule.n * self.load[member].ceil(self.rule.n))
     }
 
-    /// How many partitions each member shall own, given how many it owns today: its share rounded down or up, such
-    /// that also each zone has its share rounded down or up, and that as little as possible is missing.
+    /// Returns the number of partitions that each member should own, given the number that it owns now. Each member's and each
+    /// zone's share is rounded down or up, so as to minimise the total deficit.
     ///
-    /// Each rounding up is free for a member that has that much and costs one partition otherwise. Zones that may
-    /// round either way are therefore chosen by what one more partition costs them, which is exact because that
-    /// cost only grows.
+    /// Rounding up is free for a member that already owns enough partitions, and costs one move otherwise. Among the zones that
+    /// may round either way, those with the lowest cost for one more partition round up. This greedy choice is optimal because
+    /// that cost never decreases.
     pub(super) fn quotas(&self, have: &[usize]) -> Vec<usize> {
         let n = self.rule.n;
         let mut quotas: Vec<usize> = self.load.iter().map(|load| load.floor(n)).collect();
@@ -128,25 +128,25 @@ impl Fair {
     }
 }
 
-/// Something that takes part in sharing out: in proportion to `weight`, within `min` and `max`.
+/// A recipient in `share_out`. Its share is proportional to `weight`, and clamped to `min` and `max`.
 struct Item {
     weight: u128,
     min: u128,
     max: u128,
 }
 
-/// Shares `total` out in proportion to weight within the bounds of each, which must leave room for it.
+/// Distributes `total` in proportion to weight, within each item's bounds. The bounds must allow that total.
 ///
-/// Proportional shares that break a bound are set to it, those at the side that breaks more first, and the rest is
-/// shared out again (the way CSS lays out flexible boxes). No sum overflows: weights have 32 bits and there are at
-/// most 2^16 of them, totals have at most 2^22 above the denominators that weights bring in.
+/// Shares that violate a bound are fixed at that bound, starting with the side (minimum or maximum) that has the larger total
+/// violation. The remainder is then distributed again, as in CSS flexbox layout. No sum overflows: there are at most 2^16 weights
+/// of 32 bits, and a total is at most 2^22 times the denominator that the weights introduce.
 fn share_out(total: Ratio, items: &[Item]) -> Vec<Ratio> {
     let mut shares: Vec<Option<u128>> = vec![None; items.len()];
     let mut rest = total;
     loop {
         let open: Vec<usize> = (0..items.len()).filter(|&item| shares[item].is_none()).collect();
         let weight: u128 = open.iter().map(|&item| items[item].weight).sum();
-        // Everything below is scaled by this denominator, so that it stays in whole numbers.
+        // All values below are scaled by this denominator, so that they stay integers.
         let den = rest.den * weight;
         let over = |item: usize| (rest.num * items[item].weight).saturating_sub(items[item].max * den);
         let under = |item: usize| (items[item].min * den).saturating_sub(rest.num * items[item].weight);

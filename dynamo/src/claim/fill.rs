@@ -1,5 +1,5 @@
-//! A first arrangement with every member at its quota: partitions without an owner are given away, then members that
-//! still miss some take them from those that have too many. Nothing else changes owner.
+//! Builds an initial arrangement in which every member is at its quota. Unowned partitions are assigned first. Members that are
+//! still below quota then take partitions from members above quota. No other partition changes owner.
 
 use super::matching::Matching;
 use super::polish::Random;
@@ -8,7 +8,7 @@ use super::sequence::{sequence, shuffled};
 use super::take::take;
 use crate::preference::{Id, UNOWNED};
 
-/// Owners at quota. The seed turns the places at which the work begins.
+/// Returns owners such that every member is at its quota. The seed rotates the starting position on the ring.
 pub(super) fn fill(problem: &Problem, seed: u64) -> Vec<Id> {
     if problem.old.iter().all(|&owner| owner == UNOWNED) {
         return from_nothing(problem, seed);
@@ -21,7 +21,7 @@ pub(super) fn fill(problem: &Problem, seed: u64) -> Vec<Id> {
     owners
 }
 
-/// A new ring: zones take turns, and in each zone its members do.
+/// Assigns the owners of a new ring by interleaving the zones, and the members within each zone.
 fn from_nothing(problem: &Problem, seed: u64) -> Vec<Id> {
     let mut random = Random::new(seed);
     let n = problem.rule.n;
@@ -49,11 +49,11 @@ fn from_nothing(problem: &Problem, seed: u64) -> Vec<Id> {
 struct Fill<'a> {
     problem: &'a Problem,
     owners: Vec<Id>,
-    /// How many partitions each member still has to get.
+    /// Number of partitions that each member still needs.
     missing: Vec<usize>,
-    /// How many partitions each member has to give.
+    /// Number of partitions that each member must give up.
     surplus: Vec<usize>,
-    /// Where on the ring to begin.
+    /// Starting position on the ring.
     start: usize,
 }
 
@@ -72,9 +72,9 @@ impl<'a> Fill<'a> {
         }
     }
 
-    /// Gives partitions without an owner to members that fit, in rounds of partitions that are n apart, so that each
-    /// round is a matching of its own. Those come first whose surroundings say most about who fits. Each member gets an
-    /// even part of each round if that works out.
+    /// Assigns unowned partitions to members that satisfy the spacing. The partitions of one round are at least n apart, so that
+    /// each round is an independent matching. The partitions that their neighbours constrain most come first. Where possible,
+    /// each member gets a proportional part of each round.
     fn give_away(&mut self) {
         let n = self.problem.rule.n;
         let mut left: Vec<usize> = (0..self.problem.q())
@@ -99,7 +99,8 @@ impl<'a> Fill<'a> {
         }
     }
 
-    /// The partitions with the fewest neighbours without an owner, unless they are so few that this would take long.
+    /// Splits `left` into the next round and the rest. The round prefers the partitions with the fewest unowned neighbours,
+    /// unless there are so few of those that too many rounds would be needed.
     fn next_round(&self, left: &[usize]) -> (Vec<usize>, Vec<usize>) {
         let (q, n) = (self.problem.q(), self.problem.rule.n);
         let unowned = |p: usize| {
@@ -120,7 +121,7 @@ impl<'a> Fill<'a> {
         (round, later)
     }
 
-    /// Those of the partitions that are at least `distance` from the one before, and the others.
+    /// Splits the partitions into a subset whose elements are at least `distance` apart, and the rest.
     fn split_apart(&self, partitions: &[usize], distance: usize) -> (Vec<usize>, Vec<usize>) {
         let q = self.problem.q();
         let (mut round, mut later) = (Vec::new(), Vec::new());
@@ -138,7 +139,8 @@ impl<'a> Fill<'a> {
         (round, later)
     }
 
-    /// Gives partitions that no member fits to the farthest of the members that miss some.
+    /// Assigns the partitions for which no member satisfies the spacing. Each goes to the member below quota whose nearest
+    /// conflict is farthest away.
     fn give_rest(&mut self) {
         for p in 0..self.owners.len() {
             if self.owners[p] != UNOWNED {

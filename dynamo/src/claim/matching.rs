@@ -1,21 +1,21 @@
-//! Partitions without an owner go to members that fit there, as many as can be: bipartite b-matching.
+//! Assigns as many unowned partitions as possible to members that satisfy the spacing, by bipartite b-matching.
 //!
-//! Greedy first, then augmenting paths (Kuhn): a partition that finds all its fitting members full makes one of them
-//! pass another partition on.
+//! The assignment is greedy first, and then uses augmenting paths (Kuhn): if all eligible members of a partition are full, one of
+//! them passes another partition on.
 
 use super::problem::Problem;
 use crate::preference::{Id, UNOWNED};
 use std::collections::VecDeque;
 
-/// Partitions to give away, no two of which are near enough to matter to each other, and their new owners.
+/// The partitions to assign, and their new owners. The partitions are far enough apart to be independent of each other.
 pub(super) struct Matching<'a> {
     problem: &'a Problem,
     partitions: &'a [usize],
-    /// Members that may own the partition, by position in `partitions`.
+    /// The eligible members for each partition, by position in `partitions`.
     edges: Vec<Vec<Id>>,
-    /// What each member has got, by position in `partitions`.
+    /// The partitions assigned to each member, as positions in `partitions`.
     given: Vec<Vec<usize>>,
-    /// Its new owner.
+    /// The new owner of each partition, by position in `partitions`.
     taker: Vec<Id>,
 }
 
@@ -30,8 +30,8 @@ impl<'a> Matching<'a> {
         }
     }
 
-    /// Gives away as many more partitions as possible when a member may get up to `room` of them in all and must
-    /// keep `distance` clear. Distances must not grow nor rooms shrink from one call to the next.
+    /// Assigns as many more partitions as possible. Each member may get up to its `room` in total, and must have no conflict
+    /// within `distance`. From one call to the next, `distance` must not grow and `room` must not shrink.
     pub(super) fn extend(&mut self, owners: &[Id], room: &[usize], distance: usize) {
         let takers: Vec<Id> = (0..room.len() as Id).filter(|&member| room[member as usize] > 0).collect();
         let fitting = |&p: &usize| {
@@ -46,12 +46,12 @@ impl<'a> Matching<'a> {
         }
     }
 
-    /// Each partition with its new owner, [`UNOWNED`] if none fits.
+    /// Returns each partition with its new owner, or with [`UNOWNED`] if none was found.
     pub(super) fn result(&self) -> impl Iterator<Item = (usize, Id)> {
         self.partitions.iter().copied().zip(self.taker.iter().copied())
     }
 
-    /// How many partitions a member has got.
+    /// Returns the number of partitions assigned to a member.
     pub(super) fn given(&self, member: usize) -> usize {
         self.given[member].len()
     }
@@ -72,9 +72,10 @@ impl<'a> Matching<'a> {
         self.given[member as usize].push(at);
     }
 
-    /// Searches breadth first for a chain of members, each passing one partition on, that ends where there is room.
+    /// Searches breadth-first for an augmenting path: a chain of members that each pass one partition on, ending at a member with
+    /// spare capacity.
     fn augment(&mut self, start: usize, room: &[usize]) {
-        // By member: the partition through which the search came to it.
+        // For each member: the partition through which the search reached it.
         let mut through: Vec<Option<usize>> = vec![None; room.len()];
         let mut queue: VecDeque<usize> = VecDeque::from([start]);
         while let Some(at) = queue.pop_front() {

@@ -1,25 +1,25 @@
-//! How many replicas a change of owners has to move at least.
+//! A lower bound on the number of replicas that a change of owners must move.
 
 use super::fair::Fair;
 use crate::preference::Id;
 
-/// The least number of replica moves from these lists, which name wanted members only, to any balanced placement.
+/// Returns a lower bound on the replica moves from `lists`, which contain only desired members, to any balanced placement.
 ///
-/// A placement gives every partition n distinct members (all of them if there are fewer), over as many zones as the
-/// walk would, and it is balanced if every member is in at least n·⌊f⌋ and at most n·⌈f⌉ lists, f being its fair share
-/// of owned partitions: as even as whole partitions allow. Counted are
-/// * what members lack: Σ max(0, t − held) over all members, for the loads t within these bounds, also by zone, that
-///   make it least; and
-/// * what lists lack: n less the current members that are wanted and may stay together, over all partitions;
+/// A placement gives every partition n distinct members (all members if there are fewer), spread over as many zones as the walk
+/// would use. It is balanced if every member is in at least n·⌊f⌋ and at most n·⌈f⌉ lists, where f is the member's fair share of
+/// owned partitions. The result is the larger of two deficits:
 ///
-/// and the greater of the two is returned. Nothing can do with fewer, because every addition mends at most one lack
-/// of each kind.
+/// * The members' deficit: Σ max(0, t − held) over all members, minimised over the loads t that satisfy these bounds and those of
+///   the zones.
+/// * The lists' deficit: over all partitions, n minus the number of current members that may stay in the list together.
+///
+/// Each move reduces each deficit by at most one, so no placement needs fewer moves.
 pub(super) fn additions_min(fair: &Fair, lists: &[Vec<Id>]) -> usize {
     members_lack(fair, lists).max(lists_lack(fair, lists))
 }
 
-/// The least Σ max(0, t − held). The bounds of members are nested in those of their zones, and another replica is
-/// free for a member until it has what it holds, so taking free ones first is exact.
+/// Returns the minimum of Σ max(0, t − held). The members' bounds are nested in those of their zones, and a replica costs nothing
+/// until a member's load exceeds its current one, so assigning the free replicas first is optimal.
 fn members_lack(fair: &Fair, lists: &[Vec<Id>]) -> usize {
     let mut held = vec![0; fair.load.len()];
     lists.iter().flatten().for_each(|&id| held[id as usize] += 1);
@@ -32,7 +32,7 @@ fn members_lack(fair: &Fair, lists: &[Vec<Id>]) -> usize {
             .iter()
             .map(|&member| fair.load_max(member).min(held[member]).saturating_sub(base(member)))
             .sum();
-        // What the zone must take on beyond its members' least loads, paid for where it is not free.
+        // Replicas that the zone must store beyond its members' minimum loads. Each one that is not free costs a move.
         let must = min.saturating_sub(sum);
         lack += must.saturating_sub(free);
         missing -= sum + must;
@@ -41,7 +41,7 @@ fn members_lack(fair: &Fair, lists: &[Vec<Id>]) -> usize {
     lack + missing.saturating_sub(free_left)
 }
 
-/// Σ over partitions of n less the members that may stay in its list.
+/// Returns the sum, over all partitions, of n minus the number of members that may stay in the list.
 fn lists_lack(fair: &Fair, lists: &[Vec<Id>]) -> usize {
     let mut staying = Vec::new();
     let lack = |list: &Vec<Id>| {

@@ -1,45 +1,45 @@
-//! Local search: exchanges that keep every quota and the number of moves, tried where something is not perfect.
+//! Local search: tries exchanges near the arrangement's defects. An exchange preserves every quota and the number of moves.
 //!
-//! Two kinds of exchange do that. Two partitions that both got a new owner swap these. Or a partition goes back to
-//! the member it was taken from, and the taker gets another partition of that member instead. An exchange that makes
-//! nothing worse is kept, so the search can wander over plateaus.
+//! There are two kinds of exchange. Either two reassigned partitions swap their new owners, or a partition returns to its old
+//! owner, and the member that took it gets another partition of that owner instead. An exchange is kept if it does not increase
+//! the cost, so that the search can cross plateaus.
 
 use super::board::{Board, Places};
 use crate::preference::{Id, UNOWNED};
 
-/// Improves the arrangement until it is perfect or the work allowed is done.
+/// Improves the arrangement until it is perfect or the work budget is exhausted.
 pub(super) fn polish(board: &mut Board<'_>, seed: u64) {
     let mut polish = Polish::new(board, seed);
     let n = board.problem.rule.n;
     if polish.changed.items().is_empty() || board.problem.members.len() <= n {
         return;
     }
-    // Most exchanges are tried near what is wrong, with any of the changed partitions.
+    // Most exchanges pair a partition near a defect with any of the reassigned partitions.
     let stall_max = 8 * polish.changed.items().len() + 2000;
-    // Walks are long where owners are far from spaced, and then there is less that an exchange can mend.
+    // Also limit the total work: walks are long when owners are badly spaced, and exchanges can then fix little.
     let work_max = board.work() + 20 * stall_max * n * n;
     let (mut least, mut stalled) = (board.cost(), 0);
     while board.cost() > 0 && stalled < stall_max && board.work() < work_max {
         polish.attempt(board);
         stalled += 1;
         if board.cost() < least {
-            // What concerns only n + 1 in a row is not worth going on for.
+            // An improvement of 1, which concerns only n + 1 owners in a row, does not justify extending the search.
             stalled = if least - board.cost() < 2 { stalled } else { 0 };
             least = board.cost();
         }
     }
 }
 
-/// How many exchanges are drawn for one that is tried.
+/// Maximum number of exchanges that are sampled for each one that is evaluated.
 const PROPOSALS: usize = 8;
 
 /// Two partitions, each with its new owner.
 type Exchange = ((usize, Id), (usize, Id));
 
 struct Polish {
-    /// Partitions with another owner than today's.
+    /// Partitions whose new owner differs from the current one.
     changed: Places,
-    /// Partitions of each member today.
+    /// The partitions that each member currently owns.
     old_of: Vec<Vec<usize>>,
     random: Random,
 }
@@ -58,11 +58,11 @@ impl Polish {
         Self { changed, old_of, random: Random(seed) }
     }
 
-    /// Tries one exchange at a place that is not perfect, or anywhere if it is the loads or the moves that are not.
+    /// Tries one exchange: near a spacing defect, or at any reassigned partition to improve the loads or the replica moves.
     fn attempt(&mut self, board: &mut Board<'_>) {
         let p = self.target(board);
         let n = board.problem.rule.n;
-        // Where every zone is met once, looking whether an owner would fit is cheaper than trying it.
+        // If a list uses each zone at most once, checking the spacing is cheaper than evaluating the exchange.
         let proposals = if board.problem.zones_once { PROPOSALS } else { 1 };
         let mut drawn = None;
         for _ in 0..proposals {
@@ -102,11 +102,11 @@ impl Polish {
         (p + self.random.below(reach)) % q
     }
 
-    /// An exchange that gives partition `p` another owner: two partitions, each with its new owner.
+    /// Samples an exchange that gives partition `p` a different owner.
     fn exchange(&mut self, board: &Board<'_>, p: usize) -> Option<Exchange> {
         let (owner, old) = (board.owners()[p], board.problem.old[p]);
         if !self.changed.has(p) {
-            // It goes to a member that took another partition from its owner.
+            // Give `p` to a member that took another partition from the owner of `p`, and return that other partition.
             let other = self.draw(owner, true)?;
             return Some(((p, board.owners()[other]), (other, owner)));
         }
@@ -119,7 +119,7 @@ impl Polish {
         (theirs != owner).then_some(((p, theirs), (other, owner)))
     }
 
-    /// One of the partitions that `member` owns today, among those that changed or those that did not.
+    /// Samples a partition that `member` currently owns: a reassigned one if `changed` is true, and otherwise one that stays.
     fn draw(&mut self, member: Id, changed: bool) -> Option<usize> {
         let partitions = &self.old_of[member as usize];
         (0..16).map(|_| partitions[self.random.below(partitions.len())]).find(|&p| self.changed.has(p) == changed)

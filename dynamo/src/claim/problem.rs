@@ -1,34 +1,34 @@
-//! A claim to be made, in dense numbers: members, what they own and hold today, and what they shall own.
+//! The input of a claim, with densely numbered members: their current partitions and replicas, and their quotas.
 
 use super::Candidate;
 use super::fair::Fair;
 use super::movement;
 use crate::preference::{Id, MemberIndex, Rule, UNOWNED, Zone};
 
-/// What to claim from and for. Members are numbered by ascending index.
+/// The current assignment and the goal of a claim. Members are numbered by ascending index.
 #[derive(Clone, Debug)]
 pub(super) struct Problem {
-    /// The wanted members.
+    /// The desired members.
     pub(super) members: Vec<Candidate>,
-    /// Owner of each partition today; [`UNOWNED`] if there is none or it is leaving.
+    /// Current owner of each partition; [`UNOWNED`] if there is none or it is leaving.
     pub(super) old: Vec<Id>,
-    /// The wanted members of each partition's list today.
+    /// Current list of each partition, without the leaving members.
     pub(super) old_lists: Vec<Vec<Id>>,
-    /// How the new lists will be read off.
+    /// The rule for building the new preference lists.
     pub(super) rule: Rule,
-    /// Whether every zone is taken once at most, so that zones must be spaced as members must.
+    /// Whether a list uses each zone at most once. If so, the spacing rule applies to zones as well as to members.
     pub(super) zones_once: bool,
-    /// Whether n + 1 distinct owners in a row are worth having: where that leaves room for members that leave.
+    /// Whether to aim for n + 1 distinct owners in a row. True if that preserves the spacing when a member leaves.
     pub(super) near_matters: bool,
     /// Fair shares.
     pub(super) fair: Fair,
-    /// How many partitions each member shall own.
+    /// Number of partitions that each member should own.
     pub(super) quotas: Vec<usize>,
-    /// Sum of what members are missing today.
+    /// Total number of partitions by which members are currently below quota.
     pub(super) moved_min: usize,
-    /// The least number of additions to lists that balance allows.
+    /// Lower bound on the replica moves needed to reach balance.
     pub(super) additions_min: usize,
-    /// The least number of violations that there can be, as far as is known.
+    /// Best known lower bound on the number of spacing violations.
     pub(super) violations_min: usize,
 }
 
@@ -74,8 +74,8 @@ impl Problem {
         self.old.len()
     }
 
-    /// Whether `member` at partition `p` keeps `distance` clear on both sides: nothing within it is of the same member
-    /// or, if zones count, in the same zone.
+    /// Returns whether `member` can own partition `p` without a conflict within `distance` on either side. A conflict is a
+    /// partition of the same member or, if `zones_once` is set, of the same zone.
     pub(super) fn fits(&self, owners: &[Id], p: usize, member: Id, distance: usize) -> bool {
         let q = self.q();
         let clash = |other: Id| {
@@ -91,9 +91,9 @@ impl Problem {
     }
 }
 
-/// If lists take the same zones always, and one member of each, then owners' zones must repeat with period n. That
-/// cannot close to a circle unless n divides Q, and one window alone cannot mend it: if all others are in order, so
-/// is that one.
+/// Returns a lower bound on spacing violations. If every list has exactly one member of each zone, the owners' zones must repeat
+/// with period n. That pattern wraps around the ring only if n divides Q. A single violating window cannot absorb the mismatch,
+/// because if all other windows are valid, so is that one.
 fn violations_min(q: usize, rule: &Rule) -> usize {
     let periodic = rule.rounds == 1 && rule.extras == 0;
     if periodic && !q.is_multiple_of(rule.n) { 2.min(rule.n - 1) } else { 0 }

@@ -1,13 +1,13 @@
-//! Taking turns: the order of a ring that starts from nothing, and of members that take partitions from others.
+//! Interleaved sequences: the order of the owners in a new ring, and the order in which members take partitions from others.
 
 use super::polish::Random;
 
-/// Puts `counts[i]` turns of each i on a circle of Σ counts places, each i as evenly as possible.
+/// Arranges `counts[i]` turns of each item i on a circle of Σ counts positions, spreading each item as evenly as possible.
 ///
-/// Turn j of item i is due at (j + i/k) / counts\[i\] of the circle, k items in all; turns are taken in the order in
-/// which they are due. Items with equal counts keep one order all the way round; an item with one turn more overtakes
-/// each of the others once, at places as far apart as the phases i/k are, so that no two turns of an item come much
-/// closer than k places.
+/// With k items, turn j of item i is due at the fraction `(j + i/k) / counts[i]` of the circle, and turns are sorted by that
+/// fraction. Items with equal counts keep the same order all the way round. An item with one more turn overtakes each of the
+/// others once, at positions as far apart as the phases i/k. Two turns of an item are therefore never much closer than k
+/// positions.
 pub(super) fn sequence(counts: &[usize]) -> Vec<usize> {
     let k = counts.len();
     let mut turns: Vec<(usize, usize)> =
@@ -20,23 +20,23 @@ pub(super) fn sequence(counts: &[usize]) -> Vec<usize> {
     turns.into_iter().map(|(item, _)| item).collect()
 }
 
-/// Like [`sequence`], but in ever different order, as far as two turns of an item can stay `distance` places apart.
+/// Like [`sequence`], but varies the order while keeping two turns of an item `distance` positions apart where possible.
 ///
-/// In a fixed order the same few members would always be each other's neighbours: one of them would stand in for a
-/// whole failed neighbour, and could take over none of its partitions when that leaves for good. So each place is
-/// drawn from the items that have no turn nearby and are about due.
+/// In a fixed order, the same few members would always be neighbours. One member would then be the fallback for all partitions of
+/// a failed neighbour, and could take over none of them when that neighbour leaves. Each position is therefore filled at random
+/// from the items that are nearly due and have no turn nearby.
 pub(super) fn shuffled(counts: &[usize], distance: usize, random: &mut Random) -> Vec<usize> {
     let places: usize = counts.iter().sum();
-    // Turns of the item that has most cannot all be farther apart than this; a few may be nearer by rounding.
+    // Cap the distance at the spacing that the most frequent item can achieve. Rounding may bring a few turns closer.
     let most = counts.iter().copied().max().unwrap_or_default().max(1);
     let distance = distance.min(counts.len().min((places + most / 8) / most).saturating_sub(1));
     let mut given = vec![0; counts.len()];
     let mut order: Vec<usize> = Vec::with_capacity(places);
     while order.len() < places {
         let place = order.len();
-        // Twice the places by which the next turn of an item is late, if positive, or early.
+        // How late an item's next turn is, in half positions; negative if it is early.
         let late = |item: usize| (2 * place) as i64 - ((2 * given[item] + 1) * places / counts[item]) as i64;
-        // By how much it may be late or early, in the same measure.
+        // How late or early a turn may be, in the same unit.
         let slack = |item: usize| 3 * (places / counts[item]).saturating_sub(distance) as i64;
         let apart = |item: usize| {
             let before = order[place - distance.min(place)..].contains(&item);

@@ -1,13 +1,14 @@
-//! Members that miss partitions take them from those that have too many, at places spread evenly over the ring.
+//! Members below quota take partitions from members above quota, at positions spread evenly over the ring.
 //!
-//! Taking never hurts the spacing of those taken from; the taker's own spacing is what places are chosen for.
+//! Losing a partition never harms the donor's spacing, so positions are chosen for the spacing of the recipient.
 
 use super::polish::Random;
 use super::problem::Problem;
 use super::sequence::shuffled;
 use crate::preference::Id;
 
-/// Moves `missing` partitions to each member from members with `surplus`. The sums must be equal.
+/// Transfers partitions from members with a `surplus` until each member has received its `missing` count. The two sums must be
+/// equal.
 pub(super) fn take(
     problem: &Problem,
     owners: &mut [Id],
@@ -32,10 +33,10 @@ pub(super) fn take(
     }
 }
 
-/// How far around an ideal place a better one is looked for at first, in partitions.
+/// Limits the initial search radius around the ideal position, in partitions.
 const RADIUS: usize = 32;
 
-// Prices are in thousandths of a turn; these are beyond anything that distance and fairness can add up to.
+// Prices are in thousandths of a turn. These constants exceed any possible sum of the distance and fairness terms.
 const NOT_SPACED: i64 = 100_000_000;
 const NEARLY_SPACED: i64 = 100_000;
 const MENDS: i64 = 200_000;
@@ -43,18 +44,18 @@ const MENDS: i64 = 200_000;
 struct Take<'a> {
     problem: &'a Problem,
     owners: &'a mut [Id],
-    /// How many partitions each member has to give.
+    /// Number of partitions that each member must give up.
     surplus: Vec<usize>,
-    /// How many it has given.
+    /// Number of partitions that each member has given up so far.
     given: Vec<usize>,
-    /// How many members have to give any.
+    /// Number of members with a surplus.
     donors: usize,
-    /// How many turns there are.
+    /// Total number of turns, each of which transfers one partition.
     total: usize,
 }
 
 impl Take<'_> {
-    /// The cheapest place near the ideal one, in ever wider surroundings until the member fits somewhere.
+    /// Returns the cheapest position near `ideal`, widening the search until a position satisfies the member's spacing.
     fn best_place(&self, member: Id, ideal: usize, turn: usize) -> Option<usize> {
         let q = self.problem.q();
         let mut radius = self.donors.min(RADIUS) + self.problem.rule.n;
@@ -78,13 +79,13 @@ impl Take<'_> {
         }
     }
 
-    /// What it costs to take partition `p`; `None` if its owner has none to give.
+    /// Returns the price of taking partition `p`, or `None` if its owner has no surplus left.
     fn price(&self, member: Id, p: usize, away: usize, turn: usize) -> Option<i64> {
         let donor = self.owners[p] as usize;
         if self.given[donor] >= self.surplus[donor] {
             return None;
         }
-        // By how many turns the donor is ahead of giving evenly over all turns.
+        // Number of turns by which the donor is ahead of a schedule that spreads its transfers evenly.
         let even = ((2 * self.given[donor] + 1) * self.total) as i64 * 500 / self.surplus[donor] as i64;
         let ahead = even - turn as i64 * 1000;
         let distance = (away * self.donors * self.total) as i64 * 1000 / self.problem.q() as i64;

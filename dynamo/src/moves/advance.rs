@@ -1,4 +1,4 @@
-//! One step of the moves: everything that may be published now, in one document.
+//! One step of a rebalance: collects all transitions that are currently safe into one ring document.
 
 use super::{Change, DesiredRing, MoveError, Reason, Reports, Step, membership, report_of};
 use crate::preference::MemberIndex;
@@ -6,16 +6,17 @@ use crate::ring::{MemberState, PendingReplicas, Phase, Placement, Ring, same_set
 use crate::token::PartitionCount;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Most partitions that move at once: a moving one has two lists, and the document has to fit into a `ConfigMap`.
+/// Maximum number of partitions that move concurrently. A moving partition has two lists, and the document must fit in a
+/// `ConfigMap`.
 const MOVING_MAX: usize = 4096;
 
-/// The next document on the way to the desired ring, or why there is none yet.
+/// Returns the next document on the way to the desired ring, or the reasons to wait.
 ///
-/// Safe to call at any moment with any desired ring: lists that have moved already stay if it allows that, and moves that
-/// it does not need are cancelled or reversed.
+/// It is safe to call this at any time with any desired ring. Completed moves are kept if the desired ring allows it, and moves
+/// that are no longer needed are cancelled or reversed.
 ///
 /// # Errors
-/// [`MoveError`] when there can be no such ring; today's document stays valid.
+/// Fails with [`MoveError`] if the desired ring is impossible. The current document stays valid.
 pub fn advance(ring: &Ring, desired: &DesiredRing, reports: &Reports) -> Result<Step, MoveError> {
     membership::check(desired)?;
     let mut next = ring.clone();
@@ -59,19 +60,19 @@ pub fn advance(ring: &Ring, desired: &DesiredRing, reports: &Reports) -> Result<
     Ok(Step::Publish(Box::new(next), change))
 }
 
-/// What happens to one partition in this step.
+/// The transition of one partition in this step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Decision {
     Stay,
-    /// Same members in another order: nothing has to move.
+    /// The list has the same members in a different order, so no data moves.
     Reorder,
     Begin,
-    /// Cancelled: the current lists serve already.
+    /// Cancels the move, because the serving list is already the desired one.
     CallOff,
-    /// The list that fills is replaced by the wanted one, which fills from here on.
+    /// Replaces the filling list with the desired one, which starts filling.
     Turn,
-    /// The list that retires serves again, and the one that serves retires. Every write since has gone to both, so
-    /// nothing has to be copied; and neither is forgotten while someone may still read by it.
+    /// Swaps the serving and the retiring list. Nothing has to be copied, because both have received every write since the
+    /// switch. Neither list is dropped while a node may still read from it.
     Return,
     Flip,
     Done,
@@ -111,8 +112,8 @@ fn decide(
     }
 }
 
-/// Every new holder, and every member that answers, knows the target, and no member that answers finds a new holder
-/// unreachable. So no write waits for a member that others are not connected to yet.
+/// Returns whether the move may start: every new replica responds, and every responding member has installed the target and can
+/// reach the new replicas. This ensures that no write waits for a member to which other nodes have not connected yet.
 fn connected(facts: &Facts<'_>, placement: &Placement, wanted: &[MemberIndex], waiting: &mut Waiting) -> bool {
     let mut complete = true;
     for &index in wanted.iter().filter(|index| !placement.preference.contains(index)) {
@@ -130,8 +131,8 @@ fn connected(facts: &Facts<'_>, placement: &Placement, wanted: &[MemberIndex], w
     complete
 }
 
-/// Every new holder has reported that it has the partition. Where the list gets shorter, so have all that stay: see
-/// [`Placement::is_to_sync`](crate::ring::Placement::is_to_sync).
+/// Returns whether every new replica has reported the partition as synced. If the list shrinks, the remaining replicas must
+/// report it too: see [`Placement::is_to_sync`](crate::ring::Placement::is_to_sync).
 fn filled(facts: &Facts<'_>, placement: &Placement, pending: &PendingReplicas, waiting: &mut Waiting) -> bool {
     let mut complete = true;
     for &index in pending.list.iter().filter(|index| placement.is_to_sync(**index)) {
@@ -144,8 +145,8 @@ fn filled(facts: &Facts<'_>, placement: &Placement, pending: &PendingReplicas, w
     complete
 }
 
-/// No reader can still be served by the old list alone: every member that answers, and enough of the old list that
-/// any read of it meets one, have installed the epoch from which reads use the new list.
+/// Returns whether no read can succeed on the old list alone. The epoch in which reads switched to the new list must be installed
+/// on every responding member, and on enough members of the old list that every read quorum includes one of them.
 fn retired(facts: &Facts<'_>, placement: &Placement, pending: &PendingReplicas, waiting: &mut Waiting) -> bool {
     let epoch_of = |index| report_of(facts.ring, facts.reports, index).map(|report| report.epoch);
     let mut complete = true;
@@ -156,7 +157,7 @@ fn retired(facts: &Facts<'_>, placement: &Placement, pending: &PendingReplicas, 
         }
     }
     let knows = |index: MemberIndex| epoch_of(index).is_some_and(|epoch| epoch >= placement.epoch);
-    // A member that is gone answers no reader either, so a transaction asks fewer.
+    // A destroyed member cannot serve stale reads, so it counts as informed. It may also shrink a transaction's read quorum.
     let informed = pending.list.iter().filter(|&&index| knows(index) || facts.ring.is_gone(index));
     let left = pending.list.iter().filter(|&&index| !facts.ring.is_gone(index)).count();
     let asked = facts.ring.quorums.least_of_list(pending.list.len()).0.min(left).max(1);
@@ -179,7 +180,8 @@ fn apply(
     let retiring = |list| Some(PendingReplicas { list, phase: Phase::Retiring });
     let (preference, pending, count) = match decision {
         Decision::Stay => return Placement { preference, pending, epoch },
-        // Another owner coordinates from here on what needs one coordinator, so this too is a change of the lists.
+        // Reordering also gets a new placement epoch, because the new owner takes over the operations that need a single
+        // coordinator.
         Decision::Reorder => (wanted, None, None),
         Decision::CallOff => (wanted, None, Some(&mut change.turned)),
         Decision::Begin => (preference, filling(wanted), Some(&mut change.begun)),
@@ -194,7 +196,7 @@ fn apply(
     Placement { preference, pending, epoch: new_epoch }
 }
 
-/// The target is forgotten once every list is as it says and nothing moves.
+/// Clears the target once every list matches it and no move is in progress.
 fn settle(ring: &mut Ring, owners: &[MemberIndex]) {
     let wanted = membership::lists(ring, owners, usize::from(ring.quorums.n));
     let there = ring
@@ -207,7 +209,7 @@ fn settle(ring: &mut Ring, owners: &[MemberIndex]) {
     }
 }
 
-/// A joining member is active once it is in an effective list, or once there is nothing left to move.
+/// Marks a joining member as active once it is in a serving list, or once nothing is left to move.
 fn activate(ring: &mut Ring) {
     let serving: BTreeSet<MemberIndex> =
         ring.partitions.iter().flat_map(|placement| placement.preference.iter().copied()).collect();
@@ -219,14 +221,16 @@ fn activate(ring: &mut Ring) {
     }
 }
 
-/// The ring with its partitions split into `wanted`, if it has fewer and nothing moves. Its epoch is left alone.
+/// Returns the ring split into `wanted` partitions, if it has fewer and no move is in progress. Does not change the epoch.
 ///
-/// Each part has the lists that the whole had, and the walk over the new ring finds the same members, so no key moves. (Dynamo fixes Q
-/// for good, strategy 3 of its §6.2; splitting is as in linear hashing, Litwin 1980.) The next claim spreads the parts.
+/// Each new partition inherits the lists of its parent, and the walk over the new ring finds the same members, so no key moves.
+/// The next claim redistributes the new partitions. (Dynamo never changes Q, see strategy 3 in its §6.2. The split follows linear
+/// hashing, Litwin 1980.)
 fn split(ring: &Ring, wanted: PartitionCount) -> Option<Ring> {
     let now = ring.partitions.len();
     let wanted = wanted.get() as usize;
-    // While anything moves there is a target. Both numbers are powers of two, so the larger is a multiple of the smaller.
+    // There is a target whenever a move is in progress. Both counts are powers of two, so the larger is a multiple of the
+    // smaller.
     if ring.target.is_some() || now == 0 || wanted <= now {
         return None;
     }
@@ -235,7 +239,7 @@ fn split(ring: &Ring, wanted: PartitionCount) -> Option<Ring> {
     Some(Ring { partitions, ..ring.clone() })
 }
 
-/// Members that hold moves back, collected while deciding.
+/// The members that block moves, collected while the transitions are decided.
 #[derive(Default)]
 struct Waiting {
     connecting: BTreeMap<MemberIndex, usize>,

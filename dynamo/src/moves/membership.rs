@@ -1,4 +1,4 @@
-//! Members of the document: a new ring, members that join, members that leave, and the target that follows.
+//! Ring membership: creates a ring, adds and removes members, and computes the resulting target.
 
 use super::{Change, DesiredRing, MoveError, Wanted};
 use crate::claim::{self, Candidate};
@@ -8,12 +8,12 @@ use crate::token::HashKey;
 use std::collections::BTreeSet;
 use uuid::Uuid;
 
-/// The first document of a cluster: all desired members active, nothing moving, epoch 1.
+/// Creates the first ring document of a cluster: epoch 1, all desired members active, and no moves.
 ///
-/// `hash_key` must come from a good source of randomness and is never changed afterwards.
+/// `hash_key` must come from a secure random source. It never changes afterwards.
 ///
 /// # Errors
-/// [`MoveError`] when there can be no such ring, as with fewer members than n.
+/// Fails with [`MoveError`] if the desired ring is impossible, for example with fewer than n members.
 pub fn create(cluster: Uuid, hash_key: HashKey, desired: &DesiredRing) -> Result<Ring, MoveError> {
     check(desired)?;
     let mut members = Vec::with_capacity(desired.members.len());
@@ -43,7 +43,7 @@ pub fn create(cluster: Uuid, hash_key: HashKey, desired: &DesiredRing) -> Result
     Ok(ring)
 }
 
-/// Refuses what no ring can be.
+/// Rejects a desired ring that is impossible.
 pub(super) fn check(desired: &DesiredRing) -> Result<(), MoveError> {
     let (members, n) = (desired.members.len(), desired.quorums.n);
     if n == 0 {
@@ -59,8 +59,8 @@ pub(super) fn check(desired: &DesiredRing) -> Result<(), MoveError> {
     }
 }
 
-/// Adds members, marks them as leaving, or takes them back, as desired. Returns whether the set of members that should
-/// hold data, or a property that placement depends on, has changed.
+/// Adds members, marks them as leaving, or reinstates them, to match the desired ring. Returns whether the set of desired
+/// members, or a property that affects placement, has changed.
 pub(super) fn update(ring: &mut Ring, desired: &DesiredRing, change: &mut Change) -> Result<bool, MoveError> {
     let mut placement_differs = false;
     for wanted in &desired.members {
@@ -81,13 +81,13 @@ pub(super) fn update(ring: &mut Ring, desired: &DesiredRing, change: &mut Change
             change.leaving += 1;
             placement_differs = true;
         }
-        // This stays so, and need not be said again each time.
+        // The flag is sticky, so the caller does not have to keep reporting the member as gone.
         member.gone |= !incarnations.contains(&member.incarnation) && desired.gone.contains(&member.incarnation);
     }
     Ok(placement_differs)
 }
 
-/// Removes members that exist no more and that neither a list nor the target names.
+/// Removes the members that no longer exist and appear in neither a list nor the target.
 pub(super) fn remove_gone(ring: &mut Ring, desired: &DesiredRing) {
     let mut named: BTreeSet<MemberIndex> =
         ring.partitions.iter().flat_map(|placement| placement.holders()).collect();
@@ -99,7 +99,7 @@ pub(super) fn remove_gone(ring: &mut Ring, desired: &DesiredRing) {
     });
 }
 
-/// Claims owners for the members that should hold data, and makes them the target of this epoch.
+/// Runs the claim for the desired members, and makes the result the target of this epoch.
 pub(super) fn retarget(ring: &mut Ring, epoch: u64) {
     let current: Vec<Vec<MemberIndex>> =
         ring.partitions.iter().map(|placement| placement.preference.clone()).collect();
@@ -112,7 +112,7 @@ pub(super) fn retarget(ring: &mut Ring, epoch: u64) {
     });
 }
 
-/// The preference lists that follow from these owners.
+/// Returns the preference lists that result from these owners.
 pub(super) fn lists(ring: &Ring, owners: &[MemberIndex], n: usize) -> Vec<Vec<MemberIndex>> {
     let zones: Vec<(MemberIndex, Option<u16>)> =
         ring.members.iter().map(|member| (member.index, ring.zone_of(member.index))).collect();
@@ -134,7 +134,7 @@ fn clamp(count: usize) -> u32 {
     u32::try_from(count).unwrap_or(u32::MAX)
 }
 
-/// Updates a member that is already there; returns whether placement depends on what has changed.
+/// Updates an existing member, and returns whether the change affects placement.
 fn refresh(before: &mut Member, wanted: &Wanted) -> bool {
     let returns = before.state == MemberState::Leaving;
     let differs = returns || before.zone != wanted.zone || before.weight != wanted.weight;

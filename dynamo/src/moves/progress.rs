@@ -1,26 +1,26 @@
-//! Progress of a rebalance, by the document alone.
+//! The progress of a rebalance, computed from the ring document alone.
 
 use super::membership;
 use crate::preference::MemberIndex;
 use crate::ring::{Phase, Ring, same_set};
 use std::collections::BTreeMap;
 
-/// Counts of a document, for status and metrics.
+/// Rebalance counters of a ring document, for status and metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
     /// Number of partitions Q.
     pub partitions: usize,
-    /// Partitions whose lists are not yet as the target says, the moving ones included.
+    /// Number of partitions whose lists do not match the target yet, including those that are moving.
     pub left: usize,
-    /// Partitions that fill.
+    /// Number of partitions whose new list is filling.
     pub filling: usize,
-    /// Partitions whose old list retires.
+    /// Number of partitions whose old list is retiring.
     pub retiring: usize,
-    /// Replica moves (partition, new holder) still to be made.
+    /// Number of remaining replica moves. Each is one partition copied to one new replica.
     pub replica_moves_left: usize,
 }
 
-/// Progress by a document.
+/// Computes the progress of the ring's rebalance.
 #[must_use]
 pub fn progress(ring: &Ring) -> Progress {
     let wanted =
@@ -41,8 +41,8 @@ pub fn progress(ring: &Ring) -> Progress {
     progress
 }
 
-/// How many replicas of partitions each member has yet to receive until the target is reached. Members that receive
-/// none are left out.
+/// Returns the number of partition replicas that each member must still receive to reach the target. Members that receive none
+/// are omitted.
 #[must_use]
 pub fn landing(ring: &Ring) -> BTreeMap<MemberIndex, usize> {
     let mut landing = BTreeMap::new();

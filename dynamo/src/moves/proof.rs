@@ -3,21 +3,21 @@
 use crate::ring::Ring;
 use uuid::Uuid;
 
-/// Report of a node that is to be removed. It exists only if the node has answered: an error, a timeout or a node that
-/// cannot be reached proves nothing.
+/// The report of a node that is to be removed. It exists only if the node has responded: an error, a timeout or an unreachable
+/// node proves nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Certificate {
-    /// Cluster it belongs to.
+    /// The cluster that the node belongs to.
     pub cluster: Uuid,
     /// Identity of its data directory.
     pub incarnation: Uuid,
-    /// Epoch it has installed.
+    /// The epoch that the node has installed.
     pub epoch: u64,
-    /// Partitions that name it in either list, at that epoch.
+    /// Number of partitions that have the node in either list, at that epoch.
     pub listed_partitions: u32,
-    /// Hints it holds for others.
+    /// Number of hints that the node stores for other members.
     pub hints: u64,
-    /// Partitions that it holds something of and is not listed for: what it has yet to hand over.
+    /// Number of partitions for which the node has data without being in a list. It must still hand them off.
     pub leftover_partitions: u32,
 }
 
@@ -27,44 +27,44 @@ pub enum NotYet {
     /// There is no report.
     #[error("its node does not answer")]
     NoAnswer,
-    /// The answer came from another cluster's node.
+    /// The report came from a node of another cluster.
     #[error("its node belongs to another cluster")]
     OtherCluster,
-    /// The answer came from another data directory.
+    /// The report came from a node with a different data directory.
     #[error("another volume answers in its place")]
     OtherIncarnation,
-    /// It has not installed the current ring.
+    /// The node has not installed the current ring.
     #[error("it is at ring epoch {installed}, not {current}")]
     Behind {
-        /// What it has.
+        /// The epoch that the node has installed.
         installed: u64,
-        /// What is in force.
+        /// The current epoch.
         current: u64,
     },
-    /// Lists still name it.
+    /// The node is still in preference lists.
     #[error("{partitions} partitions are still assigned to it")]
     Listed {
-        /// How many.
+        /// Number of partitions that list the node.
         partitions: usize,
     },
-    /// It holds writes for others.
+    /// The node stores hints for other members.
     #[error("it still holds {hints} hints for other nodes")]
     Hints {
-        /// How many.
+        /// Number of hints.
         hints: u64,
     },
-    /// It holds copies that it has yet to hand over.
+    /// The node has data that it must still hand off.
     #[error("it still hands over {partitions} partitions")]
     Leftover {
-        /// How many.
+        /// Number of partitions to hand off.
         partitions: u32,
     },
 }
 
-/// Whether the member of `ring` with this incarnation can be removed, by its report.
+/// Checks whether the report `says` proves that the member of `ring` with this incarnation can be removed.
 ///
 /// # Errors
-/// The first reason why not.
+/// Fails with the first reason why it cannot be removed.
 pub fn may_go(ring: &Ring, incarnation: Uuid, says: &Certificate) -> Result<(), NotYet> {
     if says.cluster != ring.cluster {
         return Err(NotYet::OtherCluster);

@@ -1,10 +1,10 @@
-//! What sets and hashes are made of: named cells, each present as long as one of its values is.
+//! Cells: the members of a set or the fields of a hash, as a CRDT. A cell exists as long as it has a value.
 //!
-//! A value of a cell is named by the dot of the write that put it there. Merging keeps it unless the other side has
-//! seen its dot and has the value no more: so removing needs no tombstone, and what is put at the same time as it is
-//! removed stays (Bieniusa, Zawirski, Preguiça, Shapiro, Baquero, Balegas and Duarte, "An Optimized Conflict-free
-//! Replicated Set", 2012; the map of such cells is that of Almeida, Shoker and Baquero, "Delta State Replicated Data
-//! Types", 2018). The dots seen are those of the object.
+//! Each value of a cell is identified by the dot of the write that created it. A merge keeps the value unless the other side has
+//! seen its dot and no longer has the value. Removal therefore needs no tombstone, and an add wins over a concurrent remove
+//! (Bieniusa, Zawirski, Preguiça, Shapiro, Baquero, Balegas and Duarte, "An Optimized Conflict-free Replicated Set", 2012; the
+//! map of such cells follows Almeida, Shoker and Baquero, "Delta State Replicated Data Types", 2018). All cells share the
+//! object's version vector as their set of seen dots.
 
 use super::tally::Tallies;
 use super::{Context, Dot};
@@ -12,7 +12,7 @@ use crate::hlc::Hlc;
 use bytes::Bytes;
 use std::cmp::Ordering;
 
-/// What a cell is part of.
+/// The type of collection that a cell belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum CellKind {
     /// A member of a set; its values are empty.
@@ -26,9 +26,9 @@ pub(super) enum CellKind {
 pub(super) struct Cell {
     pub kind: CellKind,
     pub name: Bytes,
-    /// Concurrent values, ascending by dot; none: the cell has been removed.
+    /// Concurrent values, ascending by dot. Empty if the cell has been removed.
     pub values: Vec<CellValue>,
-    /// What has been added to a field. Stays when the field is removed, since sums are never taken back.
+    /// The increments of a field. They stay when the field is removed, because tallies are never rolled back.
     pub tallies: Tallies,
 }
 
@@ -53,22 +53,22 @@ impl Cell {
         self.values.is_empty() && self.tallies.is_empty()
     }
 
-    /// The value to be shown: the last writer's.
+    /// Returns the value that clients see: the last write wins.
     pub(super) fn winner(&self) -> Option<&CellValue> {
         self.values.iter().max_by_key(|value| (value.timestamp, value.dot))
     }
 
-    /// When something was last put there that counts; `None`: there is nothing.
+    /// Returns the timestamp of the newest live value or increment, or `None` if there is none.
     pub(super) fn newest(&self, wiped: Hlc) -> Option<Hlc> {
         let values = self.values.iter().map(|value| value.timestamp).max();
         values.max(self.tallies.net(wiped).map(|net| net.newest))
     }
 
-    /// Keeps of the values those that the other side has as well or has not seen.
+    /// Returns the values that the other side also has, or has not seen.
     fn keep_unseen(&self, other: &[CellValue], seen: &Context) -> Vec<CellValue> {
         let here = self.values.iter().filter_map(|value| {
             match other.binary_search_by_key(&value.dot, |other| other.dot) {
-                // A dot has one value; should it have two, all replicas choose the same.
+                // A dot has exactly one value. If two ever differ, all replicas choose the same one.
                 Ok(at) => Some(value.max(&other[at])),
                 Err(_) => (!seen.covers(value.dot)).then_some(value),
             }
@@ -106,7 +106,7 @@ impl Cells {
         self.find(kind, name).ok().map(|at| &mut self.0[at])
     }
 
-    /// The cell of this name, made if there is none.
+    /// Returns the cell with this name, creating it if necessary.
     pub(super) fn entry(&mut self, kind: CellKind, name: &Bytes) -> &mut Cell {
         let at = match self.find(kind, name) {
             Ok(at) => at,
@@ -119,7 +119,7 @@ impl Cells {
         &mut self.0[at]
     }
 
-    /// Gives cells one value each, in the place of those that they have. No name comes twice.
+    /// Replaces the values of each named cell with a single value. Names must be unique.
     pub(super) fn put<'a>(&mut self, kind: CellKind, values: impl Iterator<Item = (&'a Bytes, CellValue)>) {
         let mut new = Vec::new();
         for (name, value) in values {
@@ -133,12 +133,12 @@ impl Cells {
                 }
             }
         }
-        // Sorted together: a million that were inserted one by one would move each other for an hour.
+        // Sort once: inserting a million cells one by one takes quadratic time, about an hour.
         self.0.append(&mut new);
         self.0.sort_by(|one, other| one.rank().cmp(&other.rank()));
     }
 
-    /// Removes what is known here of all cells that `select` chooses.
+    /// Removes the locally known values and increments of all cells that match `select`.
     pub(super) fn remove_all(&mut self, select: impl Fn(&Cell) -> bool) {
         for cell in self.0.iter_mut().filter(|cell| select(cell)) {
             cell.values.clear();
@@ -147,7 +147,7 @@ impl Cells {
         self.0.retain(|cell| !cell.is_void());
     }
 
-    /// Drops values that were put before `wiped`.
+    /// Drops the values that were written before `wiped`.
     pub(super) fn wipe(&mut self, wiped: Hlc) {
         for cell in &mut self.0 {
             cell.values.retain(|value| value.timestamp >= wiped);
@@ -159,13 +159,13 @@ impl Cells {
         self.of(kind).filter_map(|cell| cell.newest(wiped)).max()
     }
 
-    /// Of everything, whether it counts or not.
+    /// Returns the newest timestamp in any cell, including those of cleared increments.
     pub(super) fn newest_of_all(&self) -> Option<Hlc> {
         let values = |cell: &Cell| cell.values.iter().map(|value| value.timestamp).max();
         self.0.iter().filter_map(|cell| values(cell).max(cell.tallies.newest())).max()
     }
 
-    /// Both sides' cells; what either has seen removed is.
+    /// Merges the cells of both sides. A value that either side has removed stays removed.
     pub(super) fn merge(&self, other: &Self, seen_here: &Context, seen_there: &Context) -> Self {
         let mut merged = Vec::with_capacity(self.0.len().max(other.0.len()));
         let alone = |cell: &Cell, seen: &Context| {

@@ -1,8 +1,8 @@
-//! Changes that depend on what is there, each carried out by a transaction on the one key.
+//! Read-modify-write operations, each executed as a transaction on a single key.
 //!
-//! Adding to a counter, putting into a set and the like also commute: nodes of level 1 carry them out at any replica,
-//! and what they change at the same time as a transaction is not lost when both merge. So a transaction changes an object in
-//! the same way, and does not write it anew.
+//! Incrementing a counter, adding to a set and similar operations also commute. Nodes at data level 1 execute them on any
+//! replica, and their updates must not be lost in a merge with a concurrent transaction. A transaction therefore updates the
+//! object in the same mergeable way, instead of overwriting it.
 
 use super::cells::{CellKind, CellValue};
 use super::siblings::{Deadline, Object};
@@ -13,175 +13,177 @@ use crate::hlc::Hlc;
 use crate::ring::LEVEL_NOTES;
 use bytes::{Bytes, BytesMut};
 
-/// What is to be done to a key.
+/// A read-modify-write operation on one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// Adds to a counter; an absent key counts from zero. Answers the sum.
+    /// Increments a counter; a missing key counts as zero. Returns the new value.
     Increment {
-        /// What to add.
+        /// The increment.
         by: i64,
     },
-    /// Puts members into a set. Answers how many were not there.
+    /// Adds members to a set. Returns the number of new members.
     AddMembers(Vec<Bytes>),
-    /// Takes members out of a set. Answers how many were there.
+    /// Removes members from a set. Returns the number removed.
     RemoveMembers(Vec<Bytes>),
-    /// Takes members out of a set if all of them are there. Answers how many were taken.
+    /// Removes members from a set, only if all of them exist. Returns the number removed.
     TakeMembers(Vec<Bytes>),
-    /// Sets fields of a hash. Answers how many were not there.
+    /// Sets fields of a hash. Returns the number of new fields.
     SetFields(Vec<(Bytes, Bytes)>),
-    /// Removes fields of a hash. Answers how many were there.
+    /// Removes fields from a hash. Returns the number removed.
     RemoveFields(Vec<Bytes>),
-    /// Removes fields of a hash if all of them have certain values; `None`: it is not there. Answers 1 if they had.
+    /// Removes fields from a hash, only if all of them have the given values. `None` expects a missing field. Returns 1 if all
+    /// matched.
     TakeFields(Vec<(Bytes, Option<Bytes>)>),
-    /// Adds to a field of a hash; an absent one counts from zero. Answers the sum.
+    /// Increments a field of a hash; a missing field counts as zero. Returns the new value.
     IncrementField {
         /// Name of the field.
         field: Bytes,
-        /// What to add.
+        /// The increment.
         by: i64,
     },
-    /// Sets a field that has a certain value. Answers 1 if it was set.
+    /// Sets a field, only if it has the expected value. Returns 1 if it was set.
     ReplaceField {
         /// Name of the field.
         field: Bytes,
-        /// Its value before; `None`: it is not there.
+        /// The expected value; `None` expects a missing field.
         expected: Option<Bytes>,
-        /// Its value.
+        /// The new value.
         value: Bytes,
     },
-    /// Changes when the key expires. Answers 1 if it was changed, or the string, if that is wanted.
+    /// Changes the key's expiry. Returns 1 if it was changed, or the string if `read` is set.
     Expire {
-        /// In milliseconds since 1970; a time that is past deletes the key. `None`: never.
+        /// The new expiry, in milliseconds since 1970; `None` means never. A time in the past deletes the key.
         at_ms: Option<u64>,
-        /// What the expiry before must be.
+        /// The condition on the current expiry.
         only: ExpiryCondition,
-        /// Whether the string is the answer; other kinds are refused then.
+        /// Whether to return the string. If set, keys of other types are refused.
         read: bool,
     },
     /// Writes a string or deletes the key.
     Replace {
-        /// The string; `None` deletes.
+        /// The new string, or `None` to delete the key.
         bytes: Option<Bytes>,
-        /// When it expires.
+        /// The expiry of the new string.
         expiry: Expiry,
-        /// What must be there before.
+        /// The condition on the current value.
         only: Condition,
-        /// Whether the string that was there is wanted; other kinds are refused then.
+        /// Whether to return the previous string. If set, keys of other types are refused.
         read: bool,
     },
-    /// Appends to a string. Answers its new length.
+    /// Appends to a string. Returns the new length.
     Append(Bytes),
-    /// Overwrites a part of a string, with zeros up to there. Answers its new length.
+    /// Overwrites part of a string, padding it with zero bytes up to the offset. Returns the new length.
     SetRange {
-        /// Where the part begins.
+        /// The offset of the first byte to overwrite.
         offset: u64,
-        /// The part.
+        /// The bytes to write.
         bytes: Bytes,
     },
 }
 
-/// When a string expires that is written.
+/// The expiry of a string that is being written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Expiry {
-    /// In milliseconds since 1970; `None`: never.
+    /// In milliseconds since 1970; `None` means never.
     At(Option<u64>),
-    /// When the string before it would have.
+    /// Keep the key's current expiry, like `KEEPTTL`.
     Keep,
 }
 
-/// What must be there for a string to be written.
+/// The precondition for writing a string.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Condition {
-    /// Anything.
+    /// No precondition.
     Always,
-    /// No such key.
+    /// The key does not exist.
     Absent,
-    /// The key, of whatever kind.
+    /// The key exists, with any type.
     Present,
-    /// Exactly this string.
+    /// The key holds exactly this string.
     Equal(Bytes),
-    /// Not this string.
+    /// The key is missing or holds a different string.
     Different(Bytes),
 }
 
-/// What the expiry must be for it to be changed.
+/// The precondition for changing an expiry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ExpiryCondition {
-    /// Anything.
+    /// No precondition.
     Always,
-    /// None.
+    /// The key has no expiry.
     Absent,
-    /// There is one, and the new one is within these bounds.
+    /// The key has an expiry, and the new one satisfies these constraints.
     Present {
-        /// The new expiry is later.
+        /// The new expiry must be later.
         later: bool,
-        /// The new expiry is earlier.
+        /// The new expiry must be earlier.
         earlier: bool,
     },
-    /// The new expiry is later; none counts as never.
+    /// The new expiry is later. No expiry counts as infinitely late.
     Later,
-    /// The new expiry is earlier; none counts as never.
+    /// The new expiry is earlier. No expiry counts as infinitely late.
     Earlier,
 }
 
-/// What a change came to.
+/// The result of a change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// A number: see the change.
+    /// A number whose meaning depends on the change.
     Number(i64),
-    /// Whether a replacement took place, and the string before if it was wanted.
+    /// The result of a replacement.
     Replaced {
         /// Whether anything was written.
         done: bool,
-        /// Whether there was a key.
+        /// Whether the key existed.
         existed: bool,
-        /// The string that was there.
+        /// The previous string, if it was requested.
         before: Option<Bytes>,
     },
-    /// Nothing was written, because.
+    /// Nothing was written, for this reason.
     Refused(Refusal),
 }
 
-/// Why a change cannot be carried out on what is there. Nothing was written.
+/// The reason why a change cannot be applied to the current value. Nothing was written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// The key holds another kind.
+    /// The key holds another type.
     #[error("the key holds another kind of value")]
     WrongKind,
-    /// A number is to be added to what is none.
+    /// The value to increment is not an integer.
     #[error("the value is not an integer or out of range")]
     NotInteger,
-    /// The same of a field.
+    /// The field to increment is not an integer.
     #[error("the field's value is not an integer")]
     FieldNotInteger,
-    /// The sum does not fit.
+    /// The result would overflow.
     #[error("increment or decrement would overflow")]
     Overflow,
-    /// The object would get larger than objects may.
+    /// The object would exceed the size limit.
     #[error("the object would have {bytes} bytes; the limit is {bytes_max}")]
     TooLarge {
-        /// Its size.
+        /// The size that the object would have.
         bytes: u64,
         /// The limit.
         bytes_max: u64,
     },
 }
 
-/// By whom and when a change is made.
+/// The context of a write: its actor, its time and the data level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct By {
     /// See [`Object::put`].
     pub actor: Actor,
     /// Later than [`Object::max_timestamp`], and not before `now_ms`.
     pub timestamp: Hlc,
-    /// What counts as expired, in milliseconds since 1970.
+    /// The current time for deciding what has expired, in milliseconds since 1970.
     pub now_ms: u64,
-    /// What may be written: see [`Ring::level`](crate::ring::Ring::level).
+    /// The data level, which limits the formats that may be written: see [`Ring::level`](crate::ring::Ring::level).
     pub level: u32,
 }
 
 impl Change {
-    /// Bytes of what it carries, or up to where it writes: a value has room for it only if it may be as long as this.
+    /// Returns the size of the payload or, for `SetRange`, the end offset. The change fits only if values of this size are
+    /// allowed.
     #[must_use]
     pub fn bytes(&self) -> usize {
         match self {
@@ -211,9 +213,9 @@ impl Change {
 }
 
 impl Object {
-    /// Carries out a change. The first is the object after it; `None`: there is nothing to store.
+    /// Applies a change. Returns the new object, or `None` if there is nothing to store, and the outcome.
     ///
-    /// As for [`put`](Object::put), only the actor's own node may do this, on the newest state.
+    /// As with [`put`](Object::put), only the actor's own node may call this, and only on the newest state.
     #[must_use]
     pub fn change(&self, change: &Change, by: By) -> (Option<Self>, Outcome) {
         match self.try_change(change, by) {
@@ -288,11 +290,11 @@ impl Object {
         }
     }
 
-    /// What can be seen, if it is of this kind; another kind is an error.
+    /// Returns the visible value, if any. Fails if it has another type.
     fn of_kind(&self, kind: Kind, now_ms: u64) -> Result<Option<Visible<'_>>, Refusal> {
         let in_cells = matches!(kind, Kind::Set | Kind::Hash);
         match self.visible(now_ms) {
-            // A set or a hash that is a tree has no cells: to add some would hide it.
+            // A set or hash that is stored as a tree has no cells, and adding cells would hide the tree.
             Some(visible) if visible.kind != kind || visible.is_value == in_cells => Err(Refusal::WrongKind),
             visible => Ok(visible),
         }
@@ -302,7 +304,7 @@ impl Object {
         Ok(self.of_kind(Kind::String, now_ms)?.map(|visible| visible.string()).unwrap_or_default())
     }
 
-    /// The string written anew, with the expiry it had.
+    /// Overwrites the string, keeping its expiry.
     fn edited(&self, bytes: Vec<u8>, by: By) -> Result<(Option<Self>, Outcome), Refusal> {
         let expires_at_ms = self.visible(by.now_ms).and_then(|visible| visible.expires_at_ms);
         let bytes = Bytes::from(bytes);
@@ -312,7 +314,8 @@ impl Object {
         Ok((Some(self.overwrite(by.actor, value)), Outcome::Number(after)))
     }
 
-    /// The object to be added to as one of this kind: what has expired and what is hidden by this kind is removed.
+    /// Returns a copy of the object that is ready for an update of this type, without expired data and hidden data of other
+    /// types.
     fn prepared(&self, kind: Kind, now_ms: u64) -> Self {
         let mut object = self.clone();
         let winner = self.winner();
@@ -337,7 +340,7 @@ impl Object {
             };
             !own || cells_expired.is_some()
         });
-        // Each replica that finds the same thing expired takes the same moment, so what they add at the same time stays.
+        // Every replica derives the same timestamp from the same expiry, so their concurrent updates are not wiped.
         for (timestamp, at_ms) in [string_expired, cells_expired].into_iter().flatten() {
             object.wipe(timestamp.max(Hlc::from_wall(at_ms)));
         }
@@ -355,7 +358,7 @@ impl Object {
             let (object, _) = self.edited(after.to_string().into_bytes(), by)?;
             return Ok((object, Outcome::Number(after)));
         }
-        // Nodes of level 1 add to it at the same time, and what they add has to stay.
+        // Use a tally, so that concurrent increments by nodes at data level 1 are not lost.
         let mut object = self.prepared(Kind::String, by.now_ms);
         let wiped = object.wiped;
         object.tallies.add(by.actor, by.timestamp, step, wiped);
@@ -373,7 +376,7 @@ impl Object {
         Ok((Some(object), Outcome::Number(after)))
     }
 
-    /// Puts values into cells, each instead of those seen there. Of several for one cell the last counts.
+    /// Writes values to cells, replacing the values seen there. If a name is repeated, the last value wins.
     fn fill(
         &self,
         kind: Kind,
@@ -389,7 +392,8 @@ impl Object {
         let added = cells.iter().filter(|(name, _)| is_new(name)).count();
         let mut object = self.prepared(kind, by.now_ms);
         let entry = object.event(by.actor, by.timestamp);
-        // An event that is no sibling's ends the run of the actor's siblings, all of which were removed just before.
+        // An actor's siblings must be its latest events, and this event is not a sibling. That is safe because `prepared` has
+        // removed all siblings.
         let dot = Dot { actor: by.actor, counter: entry.counter };
         let cell_kind = if kind == Kind::Set { CellKind::Member } else { CellKind::Field };
         let value = |bytes| CellValue { dot, timestamp: by.timestamp, bytes };
@@ -397,7 +401,8 @@ impl Object {
         Ok((Some(object), Outcome::Number(i64::try_from(added).unwrap_or(i64::MAX))))
     }
 
-    /// Removes what is seen in cells. Their dots stay seen, so copies of them elsewhere go in the merge.
+    /// Removes the locally seen values of cells. Their dots stay in the version vector, so a merge also removes them from other
+    /// copies.
     fn take_out(&self, kind: Kind, names: &[Bytes], by: By) -> Result<(Option<Self>, Outcome), Refusal> {
         let Some(before) = self.of_kind(kind, by.now_ms)? else { return Ok((None, Outcome::Number(0))) };
         let mut present: Vec<&Bytes> = names.iter().collect();
@@ -418,7 +423,7 @@ impl Object {
             }
         }
         object.cells.remove_all(|_| false);
-        // A set or a hash that is empty is gone, and so is its expiry.
+        // An empty set or hash ceases to exist, and loses its expiry.
         if object.cells.newest(cell_kind, object.wiped).is_none() {
             object.deadline = object.deadline.map(|_| Deadline { timestamp: by.timestamp, at_ms: None });
         }
@@ -453,8 +458,8 @@ impl Object {
         let kind = if visible.is_value { Kind::String } else { visible.kind };
         let mut object = self.prepared(kind, by.now_ms);
         if kind == Kind::String {
-            // The same value with the time it was written at: a write that comes at the same time is later and wins. What
-            // was added to it stays added to it.
+            // Rewrite the value with its original timestamp, so that a concurrent write is later and wins. The value's increments
+            // still apply.
             let base = self.winner().filter(|value| value.live_at(by.now_ms));
             let value = match base {
                 Some(base) => Value { expires_at_ms: at_ms, ..base.clone() },
@@ -487,7 +492,7 @@ impl Object {
         let visible = if needs_string { self.of_kind(Kind::String, by.now_ms)? } else { self.visible(by.now_ms) };
         let before = visible.filter(|visible| visible.kind == Kind::String).map(|visible| visible.string());
         let done = match only {
-            // A deletion that answers nothing is noted in any case: a replica that is away may have something to be deleted.
+            // A delete that returns no value always writes a tombstone, because an unreachable replica may have a value.
             Condition::Always => bytes.is_some() || visible.is_some() || !read,
             Condition::Absent => visible.is_none(),
             Condition::Present => visible.is_some(),
@@ -516,7 +521,7 @@ impl Object {
 }
 
 impl ExpiryCondition {
-    /// Whether an expiry may be replaced by another one.
+    /// Returns whether the expiry `before_ms` may be replaced by `after_ms`.
     #[must_use]
     pub fn allows(self, before_ms: Option<u64>, after_ms: Option<u64>) -> bool {
         let (before, after) = (before_ms.unwrap_or(u64::MAX), after_ms.unwrap_or(u64::MAX));

@@ -1,4 +1,5 @@
-//! Changes and outcomes as bytes, between nodes. Like objects they are versioned, and nothing else decodes.
+//! The wire format of changes and outcomes between nodes. Like the object format, it is versioned, and decoding rejects any
+//! non-canonical input.
 //!
 //! ```text
 //! change    = version:u8 (1)  kind:u8  arguments              see `encode`
@@ -13,14 +14,14 @@ use super::structure_codec::{unzigzag, zigzag};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 const VERSION: u8 = 1;
-/// Most room that is made at once, in bytes.
+/// Maximum number of bytes to preallocate.
 const ROOM_BYTES_MAX: usize = 64 << 10;
 
 impl Change {
-    /// The change as bytes.
+    /// Encodes the change.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        // Of what is written at an offset, only a part is carried.
+        // Cap the capacity: for `SetRange`, `bytes` includes the offset, and so can far exceed the payload.
         let mut to = BytesMut::with_capacity(self.bytes().min(ROOM_BYTES_MAX) + 32);
         to.put_u8(VERSION);
         match self {
@@ -88,10 +89,10 @@ impl Change {
         to.freeze()
     }
 
-    /// Reads what [`encode`](Change::encode) wrote.
+    /// Decodes the output of [`encode`](Change::encode).
     ///
     /// # Errors
-    /// [`CodecError`], for anything that it would not have written.
+    /// Fails with [`CodecError`] for any other input.
     pub fn decode(encoded: Bytes) -> Result<Self, CodecError> {
         let mut from = Reader::new(encoded);
         from.version()?;
@@ -135,7 +136,7 @@ impl Change {
 }
 
 impl Outcome {
-    /// The outcome as bytes.
+    /// Encodes the outcome.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut to = BytesMut::new();
@@ -169,10 +170,10 @@ impl Outcome {
         to.freeze()
     }
 
-    /// Reads what [`encode`](Outcome::encode) wrote.
+    /// Decodes the output of [`encode`](Outcome::encode).
     ///
     /// # Errors
-    /// [`CodecError`], for anything that it would not have written.
+    /// Fails with [`CodecError`] for any other input.
     pub fn decode(encoded: Bytes) -> Result<Self, CodecError> {
         let mut from = Reader::new(encoded);
         from.version()?;

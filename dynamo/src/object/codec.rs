@@ -1,56 +1,56 @@
-//! Objects and contexts as bytes. The format is what is on disk and between nodes: it does not change; another one
-//! gets another version byte.
+//! The binary format of objects and contexts, on disk and between nodes. It must never change: a new format needs a new version
+//! byte.
 //!
 //! ```text
-//! object   = version:u8 (1)  entries:varint  entry*              entries ascending by actor, none twice
-//!          | version:u8 (2)  entries:varint  entry*  structure   see `structure_codec.rs`; only if there is anything
-//!                                                               in it that the entries do not say
+//! object   = version:u8 (1)  entries:varint  entry*              entries ascending by actor, no duplicates
+//!          | version:u8 (2)  entries:varint  entry*  structure   see `structure_codec.rs`; only if the structure
+//!                                                                cannot be derived from the entries
 //! entry    = actor  counter:varint (≥ 1)  values:varint (≤ counter)  value*
 //!                                            the values of counter, counter − 1, …: newest first
 //! actor    = incarnation:u64 little endian  birth:varint
 //! value    = flags:u8  timestamp:u64 little endian  [expires_at_ms:varint]  [length:varint  bytes]
-//!            flags bit 0: a tombstone, without length and bytes; bit 1: expires_at_ms is there; other bits zero
+//!            flags bit 0: a tombstone, without length and bytes; bit 1: expires_at_ms is present; other bits zero
 //! context  = nothing, if empty; else version:u8 (1)  actors:varint  (actor  counter:varint)*    as in an object
-//! varint   = unsigned LEB128: 7 bits a byte, lowest first, the top bit says that more follow; shortest form only
+//! varint   = unsigned LEB128: 7 bits per byte, lowest first, top bit set if more follow; shortest form only
 //! ```
 //!
-//! One entry with one value of up to 127 bytes takes 22 bytes beside the value and the birth's varint, up to 16,383
-//! bytes one more; an expiry takes 6.
+//! An object with one entry and one value of up to 127 bytes has an overhead of 22 bytes, plus the varint of the birth. A value
+//! of up to 16,383 bytes adds one byte, and an expiry adds 6.
 //!
-//! There is exactly one encoding of an object and nothing else decodes, so objects are equal if and only if their
-//! encodings are. Nothing follows an object: bytes left over are an error.
+//! The encoding is canonical and decoding rejects all other input, so two objects are equal if and only if their encodings are.
+//! Trailing bytes are an error.
 
 use super::siblings::{Entry, Object};
 use super::{Actor, Payload, Value};
 use crate::hlc::Hlc;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-/// First byte of every encoded context, and of every encoded object that is but a string.
+/// First byte of every encoded context, and of every encoded object that is a plain string.
 pub(super) const VERSION: u8 = 1;
-/// First byte of encoded objects with more to them: counters, sets, hashes.
+/// First byte of an encoded object that has more structure: a counter, a set or a hash.
 const VERSION_STRUCTURED: u8 = 2;
 
 const TOMBSTONE: u8 = 1;
 const EXPIRES: u8 = 2;
-/// Least bytes of an actor, of an entry without values and of a value: what bounds the counts in hostile input.
+/// Minimum encoded sizes of an actor, an entry without values, and a value. They bound the counts in untrusted input.
 pub(super) const ACTOR_BYTES_MIN: usize = 9;
 const ENTRY_BYTES_MIN: usize = ACTOR_BYTES_MIN + 2;
 const VALUE_BYTES_MIN: usize = 9;
 
-/// Why bytes are no encoded object.
+/// The reason why the input is not a valid encoding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CodecError {
-    /// Another format, or no object at all.
+    /// The version byte is unknown: the input has another format, or is not an object.
     #[error("version {0} of the format is unknown")]
     Version(u8),
     /// The input ends too early, or a length in it is too large.
     #[error("the input ends before the object does")]
     Truncated,
-    /// Something follows the object.
+    /// This number of bytes follows the object.
     #[error("{0} bytes follow the object")]
     Trailing(usize),
-    /// Bytes that no encoder writes: actors out of order, a counter that is zero or smaller than its number of
-    /// values, unknown flags, a number in more bytes than it needs or beyond 64 bits.
+    /// No encoder produces this input: actors are out of order, a counter is zero or below its number of values, flags are
+    /// unknown, or a varint is overlong or exceeds 64 bits.
     #[error("the encoding is not canonical")]
     NotCanonical,
 }
@@ -71,7 +71,7 @@ impl Object {
         1 + varint_len(self.entries.len() as u64) + entries.sum::<usize>() + structure
     }
 
-    /// The encoding, in memory of its own.
+    /// Encodes the object into a new buffer.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let (mut bytes, structured) = (BytesMut::with_capacity(self.encoded_len()), self.is_structured());
@@ -89,10 +89,10 @@ impl Object {
         bytes.freeze()
     }
 
-    /// Reads an encoding. Values are slices of the input, which stays in memory as long as one of them does.
+    /// Decodes an object. Its values are slices of the input, and keep the whole input buffer alive.
     ///
     /// # Errors
-    /// [`CodecError`], for anything that [`encode`](Object::encode) would not have written.
+    /// Fails with [`CodecError`] for any input that [`encode`](Object::encode) would not produce.
     pub fn decode(encoded: Bytes) -> Result<Self, CodecError> {
         let mut reader = Reader::new(encoded);
         let structured = match reader.byte()? {
@@ -120,18 +120,18 @@ impl Object {
         Ok(object)
     }
 
-    /// What `wiped` is unless it is written down.
+    /// Returns the newest sibling's timestamp, which is the value of `wiped` unless the encoding states another.
     fn newest_sibling(&self) -> Hlc {
         self.siblings().map(|(_, value)| value.timestamp).max().unwrap_or_default()
     }
 
-    /// Whether the entries do not say it all.
+    /// Returns whether the object has state that cannot be derived from its entries.
     fn is_structured(&self) -> bool {
         !self.is_plain() || self.wiped != self.newest_sibling()
     }
 }
 
-/// Reads one field after the other; every length is checked against what is left.
+/// Reads fields sequentially, and checks every length against the remaining input.
 pub(crate) struct Reader<B> {
     rest: B,
 }
@@ -148,7 +148,7 @@ impl<B: Buf> Reader<B> {
         }
     }
 
-    /// A number of things of which each takes some bytes: no more than what is left has room for.
+    /// Reads a count of elements that take at least `bytes_min` bytes each. Fails if they cannot fit in the remaining input.
     pub(crate) fn count(&mut self, bytes_min: usize) -> Result<usize, CodecError> {
         let count = usize::try_from(self.varint()?).map_err(|_| CodecError::Truncated)?;
         if count > self.rest.remaining() / bytes_min {
@@ -157,8 +157,8 @@ impl<B: Buf> Reader<B> {
         Ok(count)
     }
 
-    /// A count, and so many of something that takes so many bytes at least. Room is made for all of them at once: where it grows
-    /// as they come, it is three times as much for a moment.
+    /// Reads a count, followed by that many elements of at least `bytes_min` bytes each. The vector is preallocated, because
+    /// growing it would briefly take three times the memory.
     pub(crate) fn several<T>(
         &mut self,
         bytes_min: usize,
@@ -172,7 +172,7 @@ impl<B: Buf> Reader<B> {
         Ok(all)
     }
 
-    /// Zero or one.
+    /// Reads a boolean, which must be 0 or 1.
     pub(crate) fn flag(&mut self) -> Result<bool, CodecError> {
         match self.byte()? {
             0 => Ok(false),
@@ -181,7 +181,7 @@ impl<B: Buf> Reader<B> {
         }
     }
 
-    /// An actor that must come after the one before.
+    /// Reads an actor, which must be greater than `before`.
     pub(crate) fn actor(&mut self, before: Option<Actor>) -> Result<Actor, CodecError> {
         let incarnation = self.fixed()?;
         let birth = self.varint()?;
@@ -217,10 +217,10 @@ impl<B: Buf> Reader<B> {
         Ok(Value { timestamp, expires_at_ms, payload })
     }
 
-    /// A length and as many bytes.
+    /// Reads a length-prefixed byte string.
     pub(crate) fn bytes(&mut self) -> Result<Bytes, CodecError> {
         let length = self.count(1)?;
-        // On `Bytes` this shares the memory.
+        // On `Bytes`, this does not copy.
         Ok(self.rest.copy_to_bytes(length))
     }
 

@@ -1,52 +1,51 @@
-//! The causal past that a client hands back with a write.
+//! The causal context that a client passes back with a write.
 
 use super::codec::{ACTOR_BYTES_MIN, CodecError, Reader, VERSION, put_actor, put_varint, varint_len};
 use super::{Actor, Dot};
 use bytes::{BufMut, Bytes, BytesMut};
 
-/// What a reader has seen of a key: of every actor, all events up to a counter (a version vector).
+/// A version vector of the writes to a key that a reader has seen: for each actor, all events up to a counter.
 ///
-/// Opaque to clients, who only carry it from a read to a write. As actors belong to one key each, a context that is
-/// used with the wrong key covers nothing there.
+/// It is opaque to clients, which only pass it from a read to a write. Each actor of plain writes belongs to one key, so a
+/// context that is used with the wrong key covers no plain write there.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Context {
     /// Ascending by actor, counters at least one.
     counters: Vec<(Actor, u64)>,
 }
 
-/// Why bytes are no context.
+/// The reason why the input is not a valid context.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ContextError {
-    /// More bytes than any context has.
+    /// The input exceeds the size limit.
     #[error("the context has {bytes} bytes; the limit is {bytes_max}")]
     TooLong {
-        /// Bytes given.
+        /// The size of the input.
         bytes: usize,
         /// The limit.
         bytes_max: usize,
     },
-    /// Not written by [`Context::encode`], or damaged since.
+    /// The input was not produced by [`Context::encode`], or is corrupt.
     #[error("not a context: {0}")]
     Malformed(#[from] CodecError),
-    /// A counter that no actor has reached.
+    /// A counter is implausibly large.
     #[error("not a context: {0} events of one actor")]
     Counter(u64),
 }
 
 impl Context {
-    /// Longest encoded context: room for some 3,500 actors.
+    /// Maximum size of an encoded context, which is enough for about 3,500 actors.
     pub const BYTES_MAX: usize = 64 << 10;
-    /// Largest counter that is believed. No actor gets there by counting, and what is forged leaves it room to count
-    /// on.
+    /// Maximum accepted counter. No actor reaches it by counting, and even a forged counter leaves room for further increments.
     pub const COUNTER_MAX: u64 = 1 << 62;
 
-    /// Whether it covers nothing.
+    /// Returns whether the context covers no events.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.counters.is_empty()
     }
 
-    /// How many events of an actor are covered.
+    /// Returns the number of the actor's events that are covered.
     #[must_use]
     pub fn get(&self, actor: Actor) -> u64 {
         self.counters.binary_search_by_key(&actor, |(known, _)| *known).map_or(0, |at| self.counters[at].1)
@@ -58,12 +57,12 @@ impl Context {
         dot.counter <= self.get(dot.actor)
     }
 
-    /// Actors and how many of their events are covered, ascending by actor.
+    /// Returns each actor with its number of covered events, ascending by actor.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = (Actor, u64)> + '_ {
         self.counters.iter().copied()
     }
 
-    /// Bytes for a client to keep. The empty context is no bytes; else the format is described in `codec.rs`.
+    /// Encodes the context for a client, in the format described in `codec.rs`. An empty context encodes to zero bytes.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         if self.is_empty() {
@@ -84,10 +83,10 @@ impl Context {
         bytes.freeze()
     }
 
-    /// Reads what [`encode`](Context::encode) wrote.
+    /// Decodes the output of [`encode`](Context::encode).
     ///
     /// # Errors
-    /// [`ContextError`], for anything that it would not have written.
+    /// Fails with [`ContextError`] for any other input, or if the input exceeds the size limit.
     pub fn decode(bytes: &[u8]) -> Result<Self, ContextError> {
         if bytes.len() > Self::BYTES_MAX {
             let (bytes, bytes_max) = (bytes.len(), Self::BYTES_MAX);
@@ -96,10 +95,10 @@ impl Context {
         Self::decode_of_node(bytes)
     }
 
-    /// The same of what another node has encoded: of a key that was written by very many actors, it may be longer.
+    /// Decodes a context from another node. There is no size limit, because a key may have been written by very many actors.
     ///
     /// # Errors
-    /// As [`decode`](Context::decode), but never for the length.
+    /// Fails like [`decode`](Context::decode), except for the size limit.
     pub fn decode_of_node(bytes: &[u8]) -> Result<Self, ContextError> {
         if bytes.is_empty() {
             return Ok(Self::default());
@@ -125,11 +124,11 @@ impl Context {
 }
 
 impl FromIterator<(Actor, u64)> for Context {
-    /// Of an actor that is named twice, the larger counter counts.
+    /// If an actor occurs more than once, its largest counter wins.
     fn from_iter<I: IntoIterator<Item = (Actor, u64)>>(counters: I) -> Self {
         let mut counters: Vec<_> = counters.into_iter().filter(|(_, counter)| *counter > 0).collect();
         counters.sort_unstable();
-        // Of equals the last is the largest: keep it by going through backwards.
+        // An actor's largest counter sorts last, so deduplicate in reverse to keep it.
         counters.reverse();
         counters.dedup_by_key(|(actor, _)| *actor);
         counters.reverse();

@@ -1,21 +1,22 @@
-//! Objects: what a replica stores under a key, as a dotted version vector set.
+//! Objects: the state that a replica stores under a key, as a dotted version vector set.
 //!
-//! Every write is one event, named by a [`Dot`]. An object knows which events it has seen (per actor, all up to a
-//! counter) and keeps the values of those that no other event it has seen replaces: its siblings. A client that
-//! writes says with a [`Context`] what it has read, and exactly that is replaced. So siblings are the concurrent
-//! writes, no more and no less, and merging replicas in any order, any number of times, gives the same object.
+//! Every write is an event, identified by a [`Dot`]. An object records the events that it has seen (for each actor, all events up
+//! to a counter). It keeps the values of those events that no other seen event has replaced; these are its *siblings*. A client
+//! passes the [`Context`] of its read with a write, and the write replaces exactly the values that the context covers. The
+//! siblings are therefore exactly the concurrent writes, and merging replicas in any order, any number of times, gives the same
+//! object.
 //!
-//! Beside its siblings an object can hold a counter's additions, the members of a set and the fields of a hash, which
-//! merge without losing any: see `tally.rs` and `cells.rs`. [`Object::visible`] tells what a client sees of all that,
-//! and [`Object::change`] is how it changes.
+//! Besides its siblings, an object can hold the increments of a counter, the members of a set and the fields of a hash, all of
+//! which merge without losing updates: see `tally.rs` and `cells.rs`. [`Object::visible`] returns the value that a client sees,
+//! and [`Object::change`] modifies it.
 //!
-//! * Preguiça, Baquero, Almeida, Fonte, Gonçalves, "Dotted Version Vectors: Efficient Causality Tracking for
-//!   Distributed Key-Value Stores" (2012): a dot apart from the causal past, so that two clients that race through
-//!   one server are told apart without an entry per client.
-//! * Almeida, Baquero, Gonçalves, Preguiça, Fonte, "Scalable and Accurate Causality Tracking for Eventually
-//!   Consistent Stores" (DAIS 2014): the compact set for all siblings of a key, used here.
-//! * Riak's issue kv679: an actor that has forgotten a key and counts from one again reissues dots that other
-//!   replicas have seen, and its new writes vanish in the merge. The cure is the [`birth`](Actor::birth) of an actor.
+//! * Preguiça, Baquero, Almeida, Fonte, Gonçalves, "Dotted Version Vectors: Efficient Causality Tracking for Distributed
+//!   Key-Value Stores" (2012): keeps the dot separate from the causal past, which distinguishes two clients that race through one
+//!   server without needing an entry for each client.
+//! * Almeida, Baquero, Gonçalves, Preguiça, Fonte, "Scalable and Accurate Causality Tracking for Eventually Consistent Stores"
+//!   (DAIS 2014): the compact set for all siblings of a key, which is used here.
+//! * Riak's issue kv679: an actor that has forgotten a key and restarts its counter reissues dots that other replicas have seen,
+//!   so a merge discards its new writes. The [`birth`](Actor::birth) of an actor prevents this.
 
 mod cells;
 mod change;
@@ -40,49 +41,49 @@ pub use visible::{
 use crate::hlc::Hlc;
 use bytes::Bytes;
 
-/// The issuer of dots for one key: a node's incarnation and the birth of its actor for that key.
+/// The issuer of dots for one key, identified by a node's incarnation and a birth number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Actor {
     /// The low 64 bits of the incarnation's UUID.
     pub incarnation: u64,
-    /// A number the incarnation never uses twice. A node takes a new one each time it coordinates a write of a key
-    /// for which it has no state it can trust: the first write of the key, the first after a start that may have
-    /// lost writes, the first after it dropped the partition. So counters always continue what is known.
+    /// A number that the incarnation never reuses, like Riak's per-key actor epoch. A node takes a new one whenever it
+    /// coordinates a write to a key for which it has no trustworthy state: the key's first write, the first after a restart that
+    /// may have lost writes, and the first after it dropped the partition. An actor's counter therefore never restarts.
     pub birth: u64,
 }
 
 impl Actor {
-    /// The actor of a node's transactions. It is told apart from plain writes by the incarnation: those know only what is at
-    /// their node, and would go on with a dot that a transaction has issued elsewhere.
+    /// Returns the actor for a node's transactions. Its incarnation is complemented, so that plain writes never use this actor.
+    /// They see only the local copy, and could otherwise reissue a dot that a transaction has already stored on other replicas.
     #[must_use]
     pub fn of_transactions(incarnation: u64, birth: u64) -> Self {
         Self { incarnation: !incarnation, birth }
     }
 
-    /// The low 64 bits of its node's incarnation.
+    /// Returns the low 64 bits of the incarnation of the actor's node.
     #[must_use]
     pub fn node(self) -> u64 {
         if self.is_of_transactions() { !self.incarnation } else { self.incarnation }
     }
 
-    /// Whether it is one of transactions. The low half of an incarnation, a UUID, begins with the bits 10, its complement
-    /// with 01.
+    /// Returns whether this is a transaction actor. The low half of an incarnation, which is a UUID, starts with the bits 10, so
+    /// its complement starts with 01.
     #[must_use]
     pub fn is_of_transactions(self) -> bool {
         self.incarnation >> 62 == 0b01
     }
 }
 
-/// One write event: the `counter`th of its actor, counted from one.
+/// The identity of one write event: an actor and that actor's sequence number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Dot {
     /// The actor that issued it.
     pub actor: Actor,
-    /// Its number.
+    /// The sequence number, starting at 1.
     pub counter: u64,
 }
 
-/// What a write left behind: bytes, or the mark that it deleted.
+/// The content of a write: a value or a tombstone.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Payload {
     /// The key was deleted.
@@ -94,30 +95,30 @@ pub enum Payload {
 /// One sibling.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Value {
-    /// When it was written; chooses the winner where only one value can be returned.
+    /// When the value was written. The latest timestamp wins if only one value can be returned.
     pub timestamp: Hlc,
-    /// When it ceases to be readable, in milliseconds since 1970; `None`: never.
+    /// When the value expires, in milliseconds since 1970; `None` means never.
     pub expires_at_ms: Option<u64>,
     /// Bytes or a tombstone.
     pub payload: Payload,
 }
 
 impl Value {
-    /// Whether there is something to read at this time: bytes that have not expired. A value that expires at t is
-    /// absent at t.
+    /// Returns whether this is an unexpired value and not a tombstone. A value that expires at t is already absent at t.
     #[must_use]
     pub fn live_at(&self, now_ms: u64) -> bool {
         matches!(self.payload, Payload::Bytes(_)) && self.ends_at_ms().is_none_or(|at_ms| at_ms > now_ms)
     }
 
-    /// When there is nothing to read any more, in milliseconds since 1970; `None`: never. A hash ends with the last of its fields, too.
+    /// Returns the effective expiry, in milliseconds since 1970; `None` means never. A hash also expires when its last field
+    /// does.
     #[must_use]
     pub fn ends_at_ms(&self) -> Option<u64> {
         let last_ms = self.field_expiry().and_then(|fields| fields.last_ms);
         self.expires_at_ms.into_iter().chain(last_ms).min()
     }
 
-    /// When fields expire, if it is a hash of which some do.
+    /// Returns the expiry times of the fields, if the value is a hash with expiring fields.
     #[must_use]
     pub fn field_expiry(&self) -> Option<FieldExpiry> {
         if let Payload::Bytes(bytes) = &self.payload { FieldExpiry::of(bytes) } else { None }

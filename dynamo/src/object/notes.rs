@@ -1,29 +1,30 @@
-//! What an object notes of writes of which nothing is left, and when that can go.
+//! Pruning of *notes*: obsolete version vector entries, all of whose values have been replaced.
 //!
-//! An entry without values says that the events of an actor have been replaced. It is needed as long as a copy may turn up that
-//! still has one of their values. A node begins a new actor when it starts, a leader of transactions with each ballot, so notes
-//! become ever more. The members [prove](crate::collect) together that there is no such copy, and drop them.
+//! An entry without values records that an actor's events have been replaced. It is needed as long as a copy that still has one
+//! of those values can arrive. A node creates a new actor at each start, and a transaction leader for each ballot, so such
+//! entries accumulate. The members jointly [prove](crate::collect) that no such copy exists, and then drop the entries.
 //!
-//! Only a holder may go on with an actor that it finds here: that of its highest birth. So that one stays, and counts on.
+//! Only a replica of the key may reuse an actor that it finds in the object, namely its own actor with the highest birth. That
+//! entry is kept, so that its counter continues.
 
 use super::Context;
 use super::siblings::{Entry, Object};
 
 impl Object {
-    /// How many notes it has.
+    /// Returns the number of obsolete entries: version vector entries without values, and wiped tallies.
     #[must_use]
     pub fn notes(&self) -> usize {
         let replaced = self.entries.iter().filter(|entry| entry.values.is_empty()).count();
         replaced + self.tallies.0.iter().filter(|tally| tally.reached.timestamp < self.wiped).count()
     }
 
-    /// Whether it can do without notes: not if there is nothing else, or if members and fields are named by such events.
+    /// Returns whether obsolete entries may be pruned. They must stay if the object has no values, or if it has cells, whose dots
+    /// refer to such entries.
     fn may_lose_notes(&self) -> bool {
         self.cells.is_empty() && self.entries.iter().any(|entry| !entry.values.is_empty())
     }
 
-    /// The events of which it notes that they were replaced, without what holders of the key may go on with: of so many actors at
-    /// most.
+    /// Returns the events of up to `actors_max` obsolete entries, omitting the actors that a replica of the key may reuse.
     #[must_use]
     pub fn needless_notes(&self, is_holder: impl Fn(u64) -> bool, actors_max: usize) -> Context {
         if !self.may_lose_notes() {
@@ -39,7 +40,7 @@ impl Object {
         values.is_empty() && (next == Some(actor.incarnation) || !is_holder(actor.incarnation))
     }
 
-    /// Whether it has seen all events that a context covers, and none of them has its value here.
+    /// Returns whether the object has seen all the given events and has replaced all their values.
     #[must_use]
     pub fn has_replaced(&self, events: &Context) -> bool {
         let replaced = |(actor, counter)| {
@@ -49,8 +50,8 @@ impl Object {
         events.iter().all(replaced)
     }
 
-    /// The same without the notes that say exactly this, unless a holder may go on with them; and without what was added to a number
-    /// before the number was written, to which nobody adds any more.
+    /// Returns a copy without the obsolete entries that match `events` exactly, except for actors that a replica may reuse. Also
+    /// drops the tallies that predate the last overwrite, which are never incremented again.
     #[must_use]
     pub fn without_notes(&self, events: &Context, is_holder: impl Fn(u64) -> bool) -> Self {
         if !self.may_lose_notes() {

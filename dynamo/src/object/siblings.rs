@@ -1,4 +1,4 @@
-//! The dotted version vector set itself: reading, putting, merging.
+//! The dotted version vector set: reads, writes and merges.
 
 use super::cells::Cells;
 use super::tally::Tallies;
@@ -6,36 +6,36 @@ use super::{Actor, Context, Dot, Payload, Value};
 use crate::hlc::Hlc;
 use std::cmp::Ordering;
 
-/// What a replica knows of a key: every event it has seen, and the values of those that none of them replaces.
+/// A replica's state for one key: all events that it has seen, and the values that none of those events has replaced.
 ///
-/// A value type: every change is a new object, and values share their bytes. The default is the object of a key that
-/// was never written.
+/// This is a value type: every change returns a new object, which shares the bytes of its values. The default is the object of a
+/// key that was never written.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Object {
     /// Ascending by actor.
     pub(super) entries: Vec<Entry>,
-    /// Timestamp of the newest write that replaced everything before it. What was added or put into a cell earlier
-    /// than that is gone, whether or not a context covers it. Never earlier than a sibling.
+    /// Timestamp of the newest write that replaced the whole key. Older increments and cell values are discarded, whether or not
+    /// a context covers them. Never earlier than a sibling's timestamp.
     pub(super) wiped: Hlc,
-    /// What has been added to the string, if it is a counter.
+    /// The increments of the string, if it is a counter.
     pub(super) tallies: Tallies,
     /// Members of the set and fields of the hash.
     pub(super) cells: Cells,
-    /// When the set or the hash expires; a string's value says that itself.
+    /// The expiry of the set or hash. A string's expiry is part of its value.
     pub(super) deadline: Option<Deadline>,
 }
 
-/// When a set or a hash ceases to be readable. The later one counts.
+/// The expiry of a set or hash. In a merge, the most recently set one wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct Deadline {
-    /// When that was decided.
+    /// When the expiry was set.
     pub timestamp: Hlc,
-    /// In milliseconds since 1970; `None`: never.
+    /// In milliseconds since 1970; `None` means never.
     pub at_ms: Option<u64>,
 }
 
-/// Events 1 to `counter` of one actor have been seen; the last ones of them have their values here. What an actor
-/// issues it issues in order and on top of all it issued before, so the values not replaced yet are without a gap.
+/// A version vector entry: events 1 to `counter` of one actor have been seen, and the latest of them may still have values. An
+/// actor issues events in order, each on top of all its earlier ones, so the values that have not been replaced are contiguous.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Entry {
     pub actor: Actor,
@@ -46,32 +46,32 @@ pub(super) struct Entry {
 }
 
 impl Object {
-    /// Whether nothing is known of the key, not even that it was deleted.
+    /// Returns whether the object has no state at all, not even a tombstone.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty() && self.tallies.is_empty() && self.cells.is_empty()
     }
 
-    /// All that has been seen of the key; a put with it replaces all siblings.
+    /// Returns the context of all seen events. A put with this context replaces all siblings.
     #[must_use]
     pub fn context(&self) -> Context {
         self.entries.iter().map(|entry| (entry.actor, entry.counter)).collect()
     }
 
-    /// How many events of an actor have been seen; zero: none.
+    /// Returns the number of the actor's events that have been seen.
     #[must_use]
     pub fn seen_of(&self, actor: Actor) -> u64 {
         let entry = self.entries.binary_search_by_key(&actor, |entry| entry.actor);
         entry.map_or(0, |at| self.entries[at].counter)
     }
 
-    /// How far an actor has come with the key. Each change that it makes takes it further, and nothing takes it back.
+    /// Returns a marker of the actor's progress on this key. Every change by the actor increases it, and it never decreases.
     #[must_use]
     pub fn progress_of(&self, actor: Actor) -> (u64, Hlc) {
         (self.seen_of(actor), self.tallies.reached_by(actor))
     }
 
-    /// The concurrent values with their dots, tombstones and expired ones included.
+    /// Returns the concurrent values with their dots, including tombstones and expired values.
     pub fn siblings(&self) -> impl Iterator<Item = (Dot, &Value)> {
         self.entries.iter().flat_map(|entry| {
             let counters = (1..=entry.counter).rev();
@@ -80,20 +80,19 @@ impl Object {
         })
     }
 
-    /// Number of concurrent values, tombstones and expired ones included.
+    /// Returns the number of concurrent values, including tombstones and expired values.
     #[must_use]
     pub fn sibling_count(&self) -> usize {
         self.entries.iter().map(|entry| entry.values.len()).sum()
     }
 
-    /// Coordinates a write: discards what the context covers and adds the value under the actor's next dot. What the
-    /// context covers and is not known here yet is noted as seen, so that it is discarded when it arrives.
+    /// Coordinates a write: discards the values that the context covers, and adds the new value under the actor's next dot.
+    /// Covered events that have not arrived yet are recorded as seen, so that their values are discarded on arrival.
     ///
-    /// Only the actor's own node may do this, on the newest state, and store the result before the next one: see
+    /// Only the actor's own node may call this, only on the newest state, and it must store the result before the next write: see
     /// [`Actor::birth`].
     ///
-    /// Members, fields and additions that were there are replaced, too: those that the context covers, and whatever is
-    /// older than the value.
+    /// The write also replaces the members, fields and increments that the context covers or that are older than the value.
     #[must_use]
     pub fn put(&self, actor: Actor, context: &Context, value: Value) -> Self {
         let mut object = self.covering(context);
@@ -106,31 +105,31 @@ impl Object {
         object
     }
 
-    /// The object of someone who has seen all that the context covers, and what is here besides.
+    /// Returns a copy that has also seen all events in the context, and has discarded their values.
     pub(super) fn covering(&self, context: &Context) -> Self {
         let covered = context.iter().map(|(actor, counter)| Entry { actor, counter, values: Vec::new() });
         self.merge(&Self { entries: covered.collect(), ..Self::default() })
     }
 
-    /// Counts one more event of an actor, which happens at this time.
+    /// Records a new event of an actor at `timestamp`, and returns the actor's entry.
     pub(super) fn event(&mut self, actor: Actor, timestamp: Hlc) -> &mut Entry {
         let at = match self.entries.binary_search_by_key(&actor, |entry| entry.actor) {
             Ok(at) => at,
             Err(at) => {
-                // The actor of transactions is that of all keys of a slot, and may have written this one before it was deleted
-                // and forgotten. Time keeps it from issuing the same dots again.
+                // A transaction actor is shared by all keys of a slot, so it may have written this key before the key was deleted
+                // and garbage-collected. Starting the counter at the timestamp keeps it from reissuing those dots.
                 let counter = if actor.is_of_transactions() { timestamp.0 } else { 0 };
                 self.entries.insert(at, Entry { actor, counter, values: Vec::new() });
                 at
             }
         };
         let entry = &mut self.entries[at];
-        // Counting gets nowhere near the end of 64 bits, and contexts claim no more than a quarter of them.
+        // This cannot overflow: increments never approach 2^64, and counters from contexts are at most 2^62.
         entry.counter = entry.counter.saturating_add(1);
         entry
     }
 
-    /// The same without all that was written up to a time, as if that had been deleted next. It still notes what it has seen.
+    /// Removes all data written up to and including `until`, as if a delete had followed. The version vector is kept.
     #[must_use]
     pub fn flushed(mut self, until: Hlc) -> Self {
         if self.is_empty() {
@@ -145,7 +144,7 @@ impl Object {
         self
     }
 
-    /// Everything older than this is gone from sets, hashes and counters.
+    /// Discards the members, fields and increments that are older than `wiped`.
     pub(super) fn wipe(&mut self, wiped: Hlc) {
         self.wiped = self.wiped.max(wiped);
         let wiped = self.wiped;
@@ -153,14 +152,14 @@ impl Object {
         self.deadline = self.deadline.filter(|deadline| deadline.timestamp >= wiped);
     }
 
-    /// [`put`](Object::put) on top of all that is known here: the last writer wins.
+    /// Calls [`put`](Object::put) with the object's own context, which replaces all known values (last write wins).
     #[must_use]
     pub fn overwrite(&self, actor: Actor, value: Value) -> Self {
         self.put(actor, &self.context(), value)
     }
 
-    /// All that either object has seen, with the values that neither has seen replaced. Commutative, associative and
-    /// idempotent: replicas that have merged the same objects, in whatever order, are equal.
+    /// Merges two objects. The result has seen the events of both, and keeps the values that neither has replaced. Merging is
+    /// commutative, associative and idempotent, so replicas that have merged the same objects in any order are equal.
     #[must_use]
     pub fn merge(&self, other: &Self) -> Self {
         let mut entries = Vec::with_capacity(self.entries.len().max(other.entries.len()));
@@ -188,40 +187,42 @@ impl Object {
         merged
     }
 
-    /// Whether it holds no more than strings of bytes: no additions, members, fields or expiry of those.
+    /// Returns whether the object has only siblings: no increments, members, fields or collection expiry.
     #[must_use]
     pub fn is_plain(&self) -> bool {
         self.tallies.is_empty() && self.cells.is_empty() && self.deadline.is_none()
     }
 
-    /// The actor that an incarnation goes on with: of those that it trusts, the one of the highest birth. The others were its own
-    /// before it last lost sight of the key, and may have higher births.
+    /// Returns the actor that an incarnation should reuse: its trusted actor with the highest birth. Untrusted actors date from
+    /// before the node last lost its state for the key, and may have higher births.
     #[must_use]
     pub fn own_actor(&self, incarnation: u64, is_trusted: impl Fn(Actor) -> bool) -> Option<Actor> {
         let own = self.actors().filter(|actor| actor.incarnation == incarnation);
         own.fold(None, |best, actor| if Some(actor) > best && is_trusted(actor) { Some(actor) } else { best })
     }
 
-    /// Whether a transaction has ever written it.
+    /// Returns whether a transaction has ever written this object.
     #[must_use]
     pub fn is_of_transactions(&self) -> bool {
         self.actors().any(Actor::is_of_transactions)
     }
 
-    /// All that have written it, the highest first, or added to it, some several times.
+    /// Returns the actors that have written the object, in descending order, followed by those that have incremented it. May
+    /// contain duplicates.
     fn actors(&self) -> impl Iterator<Item = Actor> {
         let entries = self.entries.iter().rev().map(|entry| entry.actor);
         let tallies = self.cells.0.iter().map(|cell| &cell.tallies).chain([&self.tallies]);
         entries.chain(tallies.flat_map(|tallies| tallies.0.iter().map(|tally| tally.actor)))
     }
 
-    /// Of all siblings the one with the highest (timestamp, dot): the last writer wins, even if it has deleted the key or has expired.
+    /// Returns the sibling with the highest (timestamp, dot). The last write wins, even if it is a tombstone or has expired.
     pub(super) fn winner(&self) -> Option<&Value> {
         let winner = self.siblings().max_by_key(|(dot, value)| (value.timestamp, *dot));
         winner.map(|(_, value)| value)
     }
 
-    /// Whether a plain write made the value that clients see. Unlike the result of a transaction, it may be stored at only one replica.
+    /// Returns whether the winning value comes from a plain write. Unlike the result of a transaction, it may exist on only one
+    /// replica.
     #[must_use]
     pub fn shows_plain_write(&self) -> bool {
         let winner = self.siblings().max_by_key(|(dot, value)| (value.timestamp, *dot));
@@ -234,14 +235,14 @@ impl Object {
         self.wiped
     }
 
-    /// The result of an actor's transaction, dated directly after the object that it read, but not before `earliest`. See
-    /// [`dating`](crate::dating). It stays as it is unless the transaction has replaced the whole key.
+    /// Moves the timestamp of a transaction's result to just after `before`, the object that it read, but not before `earliest`.
+    /// See [`dating`](crate::dating). Does nothing unless `actor` has replaced the whole key.
     #[must_use]
     pub fn backdated(mut self, actor: Actor, before: &Self, earliest: Hlc) -> Self {
         let timestamp = earliest.max(before.max_timestamp().unwrap_or_default().next());
         let deadline = self.deadline.map(|deadline| deadline.timestamp);
         let parts = self.tallies.newest().max(self.cells.newest_of_all()).max(deadline);
-        // EXPIRE keeps the additions to a counter of an earlier data level, and a later wipe would drop them.
+        // EXPIRE keeps the increments of a counter from an earlier data level, and advancing `wiped` would drop them.
         let is_replaced = self.sibling_count() == 1
             && self.seen_of(actor) > before.seen_of(actor)
             && parts < Some(timestamp)
@@ -254,7 +255,7 @@ impl Object {
         self
     }
 
-    /// The latest timestamp of all that was written; `None`: nothing was.
+    /// Returns the latest timestamp of any write, or `None` if the object is empty.
     #[must_use]
     pub fn max_timestamp(&self) -> Option<Hlc> {
         if self.is_empty() {
@@ -264,28 +265,29 @@ impl Object {
         Some(self.wiped).max(self.tallies.newest()).max(self.cells.newest_of_all()).max(deadline)
     }
 
-    /// Whether there is anything to be read at this time: what [`visible`](Object::visible) shows, or any sibling.
+    /// Returns whether anything is readable at this time: a [`visible`](Object::visible) value, or any live sibling.
     #[must_use]
     pub fn live_at(&self, now_ms: u64) -> bool {
         self.siblings().any(|(_, value)| value.live_at(now_ms))
             || (!self.is_plain() && self.visible(now_ms).is_some())
     }
 
-    /// From when on nothing of it can be read any more, in milliseconds since 1970. Zero: already, whatever the time;
-    /// `None`: never, unless something is written.
+    /// Returns the time from which nothing in the object is readable, in milliseconds since 1970. Zero means that it is dead at
+    /// any time. `None` means that it stays readable until the next write.
     #[must_use]
     pub fn dead_from_ms(&self) -> Option<u64> {
         let bytes = self.siblings().map(|(_, value)| value).filter(|value| value.payload != Payload::Tombstone);
         if self.is_plain() {
             return bytes.map(Value::ends_at_ms).try_fold(0, |last, at_ms| Some(last.max(at_ms?)));
         }
-        // What was there comes to an end at one of these times, and nothing begins with time.
+        // The object can only die at one of these times, and the passing of time never makes anything readable again.
         let deadline = self.deadline.and_then(|deadline| deadline.at_ms);
         let ends = bytes.filter_map(Value::ends_at_ms).chain(deadline).chain([0]);
         ends.filter(|&at_ms| !self.live_at(at_ms)).min()
     }
 
-    /// When the first field of a hash expires that has not been removed, in milliseconds since 1970; `None`: none does.
+    /// Returns the earliest expiry among the remaining fields of a hash, in milliseconds since 1970, or `None` if no field
+    /// expires.
     #[must_use]
     pub fn fields_expire_from_ms(&self) -> Option<u64> {
         Some(self.winner()?.field_expiry()?.first_ms)
@@ -293,24 +295,24 @@ impl Object {
 }
 
 impl Entry {
-    /// Events up to this one have been replaced.
+    /// Returns the counter up to which events have been replaced.
     pub(super) fn replaced(&self) -> u64 {
         self.counter - self.values.len() as u64
     }
 
-    /// Of the event `counter`, if it has its value here.
+    /// Returns the value of event `counter`, if the entry still has it.
     fn value(&self, counter: u64) -> Option<&Value> {
         let age = self.counter.checked_sub(counter)?;
         self.values.get(usize::try_from(age).ok()?)
     }
 
-    /// Both entries are of one actor. What is replaced in one of them is replaced; what is left of the one that has
-    /// seen more is the rest.
+    /// Merges two entries of the same actor. An event that either side has replaced stays replaced, and the values of the later
+    /// events are kept.
     fn merge(&self, other: &Self) -> Self {
         let counter = self.counter.max(other.counter);
         let replaced = self.replaced().max(other.replaced());
-        // A dot has one value. Should two have come into being all the same (a damaged disk), all replicas choose
-        // the same one: replicas that cannot agree would be repaired forever.
+        // A dot has exactly one value. If disk corruption ever produces two, all replicas must choose the same one. Otherwise
+        // they would never converge, and would be repaired forever.
         let values = (replaced + 1..=counter).rev();
         let values = values.filter_map(|counter| self.value(counter).max(other.value(counter)));
         Self { actor: self.actor, counter, values: values.cloned().collect() }

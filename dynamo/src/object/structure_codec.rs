@@ -1,4 +1,4 @@
-//! What an object holds beside its siblings, as bytes: see `codec.rs`.
+//! The binary format of an object's state other than its siblings. See `codec.rs` for the rest.
 //!
 //! ```text
 //! structure = wiped:u64 little endian  deadline  tallies  cells:varint  cell*   cells ascending by kind and name
@@ -43,7 +43,7 @@ impl Object {
         1 + prefixed_len(&cell.name) + varint_len(cell.values.len() as u64) + values.sum::<usize>() + tallies
     }
 
-    /// Which entry is the actor's. Whose event is here has one; were it not so, decoding would say so.
+    /// Returns the index of the actor's entry. Every actor with a cell value has an entry; decoding would fail otherwise.
     fn entry_of(&self, actor: Actor) -> u64 {
         self.entries.partition_point(|entry| entry.actor < actor) as u64
     }
@@ -81,7 +81,7 @@ impl Object {
         }
     }
 
-    /// Reads into an object whose entries have been read, and whose `wiped` is what these say.
+    /// Decodes the structure into an object whose entries have been read, and whose `wiped` has been derived from them.
     pub(super) fn decode_structure<B: Buf>(&mut self, reader: &mut Reader<B>) -> Result<(), CodecError> {
         let newest_sibling = std::mem::replace(&mut self.wiped, Hlc(reader.fixed()?));
         self.deadline = match reader.byte()? {
@@ -174,7 +174,7 @@ fn prefixed_len(bytes: &Bytes) -> usize {
     varint_len(bytes.len() as u64) + bytes.len()
 }
 
-/// Small numbers of either sign as small numbers.
+/// Zigzag encoding: maps signed numbers of small magnitude to small unsigned numbers.
 pub(super) fn zigzag(number: i64) -> u64 {
     ((number << 1) ^ (number >> 63)).cast_unsigned()
 }

@@ -1,48 +1,50 @@
-//! Counting without losing: what each actor has added, and how much of that a later write took away.
+//! A resettable counter CRDT: the sum of each actor's increments, and the part of that sum that a later write has replaced.
 //!
-//! A counter that many replicas add to is a sum per actor, of which only that actor adds to its own (Shapiro, Preguiça,
-//! Baquero and Zawirski, "A comprehensive study of Convergent and Commutative Replicated Data Types", 2011). What such
-//! counters lack is a way to start anew: Baquero, Almeida and Lerche, "The problem with embedded CRDT counters and a
-//! solution" (`PaPoC` 2016). Here sums are never taken back; a write that replaces the counter notes how far each sum
-//! had come, and what was added up to there counts no more.
+//! A replicated counter keeps one sum for each actor, which only that actor increments (Shapiro, Preguiça, Baquero and Zawirski,
+//! "A comprehensive study of Convergent and Commutative Replicated Data Types", 2011). Such counters cannot be reset: see
+//! Baquero, Almeida and Lerche, "The problem with embedded CRDT counters and a solution" (`PaPoC` 2016). Here, sums are never
+//! rolled back. Instead, a write that replaces the counter records the current value of each sum, and increments up to that mark
+//! no longer count.
 
 use super::Actor;
 use crate::hlc::Hlc;
 use std::cmp::Ordering;
 
-/// How far a sum had come at a time.
+/// The value of an actor's sum at one point in time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct Mark {
-    /// Of the last addition. An actor's timestamps of one key grow, so the later mark has all of the earlier one.
+    /// Timestamp of the last increment. An actor's timestamps for a key increase, so a later mark includes all increments of an
+    /// earlier one.
     pub timestamp: Hlc,
-    /// All that was added, modulo 2⁶⁴.
+    /// The sum of all increments, modulo 2⁶⁴.
     pub sum: i64,
 }
 
-/// What one actor has added.
+/// The increments of one actor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Tally {
     pub actor: Actor,
     pub reached: Mark,
-    /// Additions up to here have been replaced by another write.
+    /// Increments up to this mark have been replaced by another write.
     pub cleared: Mark,
 }
 
-/// What all actors have added, ascending by actor.
+/// The increments of all actors, ascending by actor.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Tallies(pub Vec<Tally>);
 
-/// Additions that count.
+/// The total of the increments that have not been replaced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Net {
-    /// Modulo 2⁶⁴, like what it is added to.
+    /// The sum, modulo 2⁶⁴ like the base value.
     pub sum: i64,
-    /// Of the last of them.
+    /// Timestamp of the last increment.
     pub newest: Hlc,
 }
 
 impl Tally {
-    /// Whether it has additions that neither a write that saw them nor one that came later has replaced.
+    /// Returns whether there are live increments: ones not replaced by a write that saw them or by a write with a later
+    /// timestamp.
     fn counts(&self, wiped: Hlc) -> bool {
         self.reached > self.cleared && self.reached.timestamp >= wiped
     }
@@ -53,7 +55,7 @@ impl Tallies {
         self.0.is_empty()
     }
 
-    /// The sum of what counts after everything before `wiped` was replaced; `None`: nothing does.
+    /// Returns the total of the live increments, given that everything before `wiped` was replaced, or `None` if there are none.
     pub(super) fn net(&self, wiped: Hlc) -> Option<Net> {
         let counting = self.0.iter().filter(|tally| tally.counts(wiped));
         counting.fold(None, |net: Option<Net>, tally| {
@@ -66,7 +68,7 @@ impl Tallies {
         })
     }
 
-    /// An addition by its actor.
+    /// Records an increment by `actor`.
     pub(super) fn add(&mut self, actor: Actor, timestamp: Hlc, by: i64, wiped: Hlc) {
         let at = match self.0.binary_search_by_key(&actor, |tally| tally.actor) {
             Ok(at) => at,
@@ -77,19 +79,19 @@ impl Tallies {
         };
         let tally = &mut self.0[at];
         if !tally.counts(wiped) {
-            // The new timestamp would bring back what was replaced by time alone.
+            // Otherwise the new timestamp would revive increments that were replaced only by being older than `wiped`.
             tally.cleared = tally.cleared.max(tally.reached);
         }
         tally.reached = Mark { timestamp, sum: tally.reached.sum.wrapping_add(by) };
     }
 
-    /// When an actor has added last.
+    /// Returns the timestamp of the actor's last increment.
     pub(super) fn reached_by(&self, actor: Actor) -> Hlc {
         let tally = self.0.binary_search_by_key(&actor, |tally| tally.actor);
         tally.map_or(Hlc::default(), |at| self.0[at].reached.timestamp)
     }
 
-    /// Nothing that is known here counts any more.
+    /// Marks all locally known increments as replaced.
     pub(super) fn clear(&mut self) {
         for tally in &mut self.0 {
             tally.cleared = tally.cleared.max(tally.reached);

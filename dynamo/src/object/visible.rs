@@ -1,9 +1,9 @@
-//! What a client sees of a key: a string, a set, a hash or another kind, or nothing.
+//! The client's view of a key: a string, a set, a hash, another type, or nothing.
 //!
-//! Collections are stored as a string that begins with a mark, so each is written, merged and expires as a string does: of two
-//! written at the same time the later one stays. Only transactions write them, one after the other. A string that a client
-//! gives the same beginning has the mark before it, too, and is told apart. Data level 1 keeps lists, sorted sets and
-//! streams whole, in an encoding of their own, and sets and hashes in [cells](super::cells).
+//! A collection is stored as a string that starts with a marker, so it is written, merged and expired like a string: the later of
+//! two concurrent writes wins. Only transactions write collections, and they are serialised. If a client's string happens to
+//! start with the marker, it is escaped with another marker. Data level 1 stores lists, sorted sets and streams as single values
+//! in their own encoding, and sets and hashes in [cells](super::cells).
 
 use super::cells::{Cell, CellKind};
 use super::siblings::Object;
@@ -12,41 +12,41 @@ use super::{Payload, Value};
 use crate::hlc::Hlc;
 use bytes::{BufMut, Bytes, BytesMut};
 
-/// What a key holds.
+/// The type of a key's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Kind {
-    /// Bytes; a counter is one, written in decimal.
+    /// A byte string. A counter is a string in decimal notation.
     String,
     /// A set of byte strings.
     Set,
-    /// Byte strings by name.
+    /// A map from field names to byte strings.
     Hash,
-    /// Byte strings in an order.
+    /// A sequence of byte strings.
     List,
-    /// Byte strings in the order of their scores.
+    /// Byte strings ordered by score.
     SortedSet,
-    /// Entries in the order of their time.
+    /// Entries ordered by time.
     Stream,
 }
 
-/// A key as a client sees it at some time.
+/// A key as a client sees it at a given time.
 #[derive(Clone, Copy, Debug)]
 pub struct Visible<'a> {
     object: &'a Object,
-    /// Whether it is kept as one value, as a string is, and not in cells.
+    /// Whether the key is stored as a single value, like a string, rather than in cells.
     pub(super) is_value: bool,
-    /// What it is.
+    /// The key's type.
     pub kind: Kind,
-    /// When it ceases to be readable, in milliseconds since 1970; `None`: never.
+    /// When the key expires, in milliseconds since 1970; `None` means never.
     pub expires_at_ms: Option<u64>,
 }
 
 impl Object {
-    /// What a client sees at this time; `None`: there is no such key.
+    /// Returns the client's view at this time, or `None` if the key does not exist.
     ///
-    /// A key can hold several kinds at once when clients wrote different ones at the same time. The kind that was
-    /// written last is seen, by timestamp; of equal ones the hash, then the set. What a `put` replaced, and what is
-    /// older than a `put`, is not there any more, so a string is hidden only by what was added to later.
+    /// After concurrent writes of different types, an object can hold several types. The one with the latest timestamp is
+    /// visible; on a tie, the hash wins, then the set. A `put` removes the data that it replaced and all older data, so only a
+    /// later update can hide a string.
     #[must_use]
     pub fn visible(&self, now_ms: u64) -> Option<Visible<'_>> {
         let string = self.string_at(now_ms);
@@ -77,11 +77,11 @@ impl Object {
         Some(Visible { object: self, is_value, kind, expires_at_ms })
     }
 
-    /// When the string that can be read at this time was written or added to last.
+    /// Returns the timestamp of the last write or increment of the string, if a string is readable at this time.
     fn string_at(&self, now_ms: u64) -> Option<Hlc> {
         let winner = self.winner();
         let written = winner.filter(|value| value.live_at(now_ms)).map(|value| value.timestamp);
-        // What was added to a value goes when the value expires.
+        // A value's increments expire with the value.
         let expired = written.is_none() && winner.is_some_and(|value| value.payload != Payload::Tombstone);
         let added = self.tallies.net(self.wiped).filter(|_| !expired).map(|net| net.newest);
         written.max(added)
@@ -89,13 +89,13 @@ impl Object {
 }
 
 impl<'a> Visible<'a> {
-    /// The bytes of a string; of a set or a hash none.
+    /// Returns the bytes of a string. Empty for other types.
     #[must_use]
     pub fn string(&self) -> Bytes {
         if self.kind != Kind::String {
             return Bytes::new();
         }
-        // A winner that has expired would have hidden the additions, so if it is there it is what they add to.
+        // An expired winner would have hidden the increments, so any winner here is their base value.
         let base = match self.object.winner() {
             Some(Value { payload: Payload::Bytes(bytes), .. }) => Some(original_string(bytes)),
             Some(Value { payload: Payload::Tombstone, .. }) | None => None,
@@ -103,25 +103,25 @@ impl<'a> Visible<'a> {
         with_additions(base.as_ref(), &self.object.tallies, self.object.wiped)
     }
 
-    /// What a collection that is kept as one value holds; of others and of a string nothing.
+    /// Returns the content of a collection that is stored as a single value. Empty for strings and for collections in cells.
     #[must_use]
     pub fn packed(&self) -> Bytes {
         self.value().map(original_string).unwrap_or_default()
     }
 
-    /// The same if it is a [tree](packed_tree).
+    /// Returns the content of a collection that is stored as a [tree](packed_tree).
     #[must_use]
     pub fn tree(&self) -> Option<Bytes> {
         self.value().and_then(tree_of)
     }
 
-    /// When fields expire, if it is a hash of which some do.
+    /// Returns the expiry times of the fields, if the key is a hash with expiring fields.
     #[must_use]
     pub fn field_expiry(&self) -> Option<FieldExpiry> {
         self.value().and_then(|value| FieldExpiry::of(value))
     }
 
-    /// The value as which a collection is stored; of one in cells and of a string nothing.
+    /// Returns the stored value of a collection, or `None` for strings and for collections in cells.
     #[must_use]
     pub fn value(&self) -> Option<&'a Bytes> {
         match self.object.winner() {
@@ -132,7 +132,7 @@ impl<'a> Visible<'a> {
         }
     }
 
-    /// Members of the set in ascending order; of one that is a value, and of any other kind, none.
+    /// Returns the members of a set that is stored in cells, in ascending order. Empty for any other key.
     pub fn members(&self) -> impl Iterator<Item = &'a Bytes> + use<'a> {
         let cells = self.object.cells.of(CellKind::Member).filter(|cell| !cell.values.is_empty());
         let set = self.kind == Kind::Set && !self.is_value;
@@ -147,7 +147,7 @@ impl<'a> Visible<'a> {
             && self.object.cells.get(CellKind::Member, member).is_some_and(|cell| !cell.values.is_empty())
     }
 
-    /// Fields of the hash with their values, in ascending order; of one that is a value, and of any other kind, none.
+    /// Returns the fields and values of a hash that is stored in cells, in ascending order. Empty for any other key.
     pub fn fields(&self) -> impl Iterator<Item = (&'a Bytes, Bytes)> + use<'a> {
         let (object, hash) = (self.object, self.kind == Kind::Hash && !self.is_value);
         let cells = object.cells.of(CellKind::Field).filter(move |_| hash);
@@ -163,26 +163,25 @@ impl<'a> Visible<'a> {
     }
 }
 
-/// The last writer's value and what was added to it; `None`: the field is not there.
+/// Returns the field's winning value plus its increments, or `None` if the field does not exist.
 fn field_value(cell: &Cell, wiped: Hlc) -> Option<Bytes> {
     cell.newest(wiped)?;
     Some(with_additions(cell.winner().map(|value| &value.bytes), &cell.tallies, wiped))
 }
 
-/// A number and what was added to it. Additions to what is no number are not seen: the value was written at the same
-/// time as they were made.
+/// Adds the increments to the base value. If the base is not a number, it was written concurrently with the increments, and they
+/// are ignored.
 fn with_additions(base: Option<&Bytes>, tallies: &Tallies, wiped: Hlc) -> Bytes {
     let Some(net) = tallies.net(wiped) else { return base.cloned().unwrap_or_default() };
     let Some(number) = base.map_or(Some(0), |bytes| decimal(bytes)) else {
         return base.cloned().unwrap_or_default();
     };
-    // Each addition was checked by its coordinator. Only additions at the same time can go beyond what a number holds,
-    // and then it wraps around.
+    // Each increment was checked by its coordinator, so only concurrent increments can overflow. The sum then wraps around.
     let sum = number.wrapping_add(net.sum);
     Bytes::from(sum.to_string())
 }
 
-/// A number as it is written in decimal: no sign but `-`, no leading zeros, no spaces.
+/// Parses a canonical decimal integer: no sign except `-`, no leading zeros, no spaces.
 pub(super) fn decimal(text: &[u8]) -> Option<i64> {
     let digits = text.strip_prefix(b"-").unwrap_or(text);
     let plain = match digits {
@@ -193,24 +192,24 @@ pub(super) fn decimal(text: &[u8]) -> Option<i64> {
     if plain { std::str::from_utf8(text).ok()?.parse().ok() } else { None }
 }
 
-/// What the value begins with. The kind comes behind it.
+/// The marker at the start of a stored collection. It is followed by a type byte.
 const MARK: [u8; 4] = [0xff, 0xdb, 0x00, 0x4b];
 
-/// The byte behind the mark of a hash of which fields expire. Behind it are the times of the first and the last, then the tree.
+/// The type byte of a hash with expiring fields. It is followed by the earliest and the latest expiry, and then the tree.
 const EXPIRING: u8 = b'E';
 const TIMES_BYTES: usize = 16;
 
-/// When fields of a hash expire, in milliseconds since 1970.
+/// The expiry times of a hash's fields, in milliseconds since 1970.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FieldExpiry {
-    /// The first of them.
+    /// When the first field expires.
     pub first_ms: u64,
-    /// The last, and with it the hash; `None`: some fields never expire.
+    /// When the last field expires, and with it the hash. `None` if some fields never expire.
     pub last_ms: Option<u64>,
 }
 
 impl FieldExpiry {
-    /// What a value says of it; `None`: it is no hash of which fields expire.
+    /// Reads the times from a stored value. Returns `None` unless it is a hash with expiring fields.
     pub(super) fn of(value: &[u8]) -> Option<Self> {
         let times = value.strip_prefix(&MARK)?.strip_prefix(&[EXPIRING])?.first_chunk::<TIMES_BYTES>()?;
         let time = |bytes: &[u8]| bytes.iter().fold(0, |time, &byte| time << 8 | u64::from(byte));
@@ -221,7 +220,7 @@ impl FieldExpiry {
     }
 }
 
-/// The byte behind the mark of a collection that is kept whole, or of a string that happens to begin with the mark.
+/// Returns the type byte of a collection that is stored whole, or of an escaped string.
 fn code(kind: Kind) -> u8 {
     match kind {
         Kind::List => b'l',
@@ -231,7 +230,7 @@ fn code(kind: Kind) -> u8 {
     }
 }
 
-/// The same of one that is a tree.
+/// Returns the type byte of a collection that is stored as a tree.
 fn tree_code(kind: Kind) -> u8 {
     match kind {
         Kind::Set => b'S',
@@ -248,19 +247,19 @@ fn marked(code: u8, data: &[u8]) -> Bytes {
     value.freeze()
 }
 
-/// The value that a client sees as this kind, kept whole.
+/// Builds the stored value for a collection that is stored whole.
 #[must_use]
 pub fn packed(kind: Kind, data: &[u8]) -> Bytes {
     marked(code(kind), data)
 }
 
-/// The value that a client sees as this kind, as a tree of pages. Nodes of level 1 take it for a string.
+/// Builds the stored value for a collection that is a tree of pages. Nodes that support only data level 1 read it as a string.
 #[must_use]
 pub fn packed_tree(kind: Kind, data: &[u8]) -> Bytes {
     marked(tree_code(kind), data)
 }
 
-/// The same of a hash of which fields expire. Nodes that know no level above the second take it for a string.
+/// Builds the stored value for a hash with expiring fields. Nodes that support only data levels 1 and 2 read it as a string.
 #[must_use]
 pub fn packed_expiring(expiry: FieldExpiry, data: &[u8]) -> Bytes {
     let times = [expiry.first_ms, expiry.last_ms.unwrap_or(u64::MAX)].map(u64::to_be_bytes);
@@ -272,20 +271,20 @@ fn is_tree(value: &[u8]) -> bool {
     value.strip_prefix(&MARK).and_then(<[u8]>::first).is_some_and(u8::is_ascii_uppercase)
 }
 
-/// What a value that is a tree of pages holds behind its mark. Values that are hidden by others can be asked, too.
+/// Returns the content of a stored value that is a tree of pages. Also works for siblings that are hidden by others.
 #[must_use]
 pub fn tree_of(value: &Bytes) -> Option<Bytes> {
     let tree = is_tree(value).then(|| original_string(value))?;
     Some(if FieldExpiry::of(value).is_some() { tree.slice(TIMES_BYTES..) } else { tree })
 }
 
-/// The value that a client sees as this string.
+/// Returns the stored value for a client's string, escaping it if it starts with the marker.
 #[must_use]
 pub fn stored_string(string: Bytes) -> Bytes {
     if string.starts_with(&MARK) { packed(Kind::String, &string) } else { string }
 }
 
-/// What a client sees of a value.
+/// Returns the type of a stored value.
 fn kind_of(value: &[u8]) -> Kind {
     match value.strip_prefix(&MARK).and_then(<[u8]>::first) {
         Some(b'l' | b'L') => Kind::List,
@@ -297,7 +296,7 @@ fn kind_of(value: &[u8]) -> Kind {
     }
 }
 
-/// The string that is stored so; of another kind, what is behind the mark.
+/// Strips the marker and type byte, if any, from a stored value. Returns the client's string or the content of a collection.
 #[must_use]
 pub fn original_string(value: &Bytes) -> Bytes {
     if value.starts_with(&MARK) { value.slice((MARK.len() + 1).min(value.len())..) } else { value.clone() }

@@ -1,8 +1,8 @@
-//! The ring document as text: JSON that a person can read in a `ConfigMap`, and small enough to be sent around.
+//! The JSON format of the ring document. It is human-readable in a `ConfigMap`, and small enough to send between nodes.
 //!
-//! A partition is one string: `"0 1 2 @9"` for one that is settled since epoch 9, `"0 1 2 > 3 1 2 @17"` while list
-//! `3 1 2` fills, since epoch 17, `"3 1 2 < 0 1 2 @19"` while list `0 1 2` retires. Where the epoch is missing it is
-//! the document's own, which is always safe. Q = 1024 with n = 3 stays under 64 KiB.
+//! Each partition is one string. `"0 1 2 @9"` has been settled since epoch 9. In `"0 1 2 > 3 1 2 @17"`, list `3 1 2` has been
+//! filling since epoch 17. In `"3 1 2 < 0 1 2 @19"`, list `0 1 2` is retiring. A missing epoch defaults to the document's own,
+//! which is always safe. With Q = 1024 and n = 3, the document stays under 64 KiB.
 
 use super::{
     COPY_BYTES_PER_SECOND, LEVEL_ATOMIC, LEVEL_FIRST, LEVEL_NEWEST, Member, PendingReplicas, Phase, Placement,
@@ -13,7 +13,7 @@ use crate::token::{HashKey, PartitionCount};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use uuid::Uuid;
 
-/// Why a text is not a ring document. Nothing of the text was used.
+/// The reason why a text is not a valid ring document. No part of the text was used.
 #[derive(Debug, thiserror::Error)]
 pub enum DocumentError {
     /// The text is not JSON of the right shape.
@@ -22,20 +22,20 @@ pub enum DocumentError {
     /// The number of partitions is not a power of two between 16 and 16384.
     #[error("the ring document has {0} partitions; it must be a power of two between 16 and 16384")]
     PartitionCount(usize),
-    /// A list could not be read.
+    /// A partition's lists could not be parsed.
     #[error("partition {partition} of the ring document is not readable: {text:?}")]
     Placement {
-        /// Which partition.
+        /// The partition's number.
         partition: usize,
-        /// What stood there.
+        /// The invalid text.
         text: String,
     },
-    /// A list names a member that is not among the members, or names one twice.
+    /// A list contains an unknown or duplicate member.
     #[error("partition {partition} of the ring document names member {member}, unknown or twice in one list")]
     Member {
-        /// Which partition.
+        /// The partition's number.
         partition: usize,
-        /// Which member.
+        /// The unknown or duplicate member.
         member: MemberIndex,
     },
     /// Members are not in ascending order of their indices.
@@ -51,7 +51,7 @@ pub enum DocumentError {
         /// Write quorum.
         w: u8,
     },
-    /// A newer version of the operator has published it.
+    /// The data level is unknown, which means that a newer operator has published the document.
     #[error(
         "the ring document has level {0}; this version reads up to {LEVEL_NEWEST}: use the newer version again"
     )]
@@ -66,7 +66,7 @@ pub enum DocumentError {
 struct Text {
     cluster: Uuid,
     epoch: u64,
-    // Nodes of level 1 refuse fields that they do not know, so the first level is not named.
+    // Nodes that support only level 1 reject unknown fields, so this is omitted at level 1.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     level: Option<u32>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -84,7 +84,7 @@ struct Text {
     target: Option<Target>,
 }
 
-/// The document as JSON.
+/// Serialises the document as JSON.
 #[must_use]
 pub fn to_json(ring: &Ring) -> String {
     let text = Text {
@@ -102,14 +102,14 @@ pub fn to_json(ring: &Ring) -> String {
         partitions: ring.partitions.iter().map(placement_to_text).collect(),
         target: ring.target.clone(),
     };
-    // Only maps with non-text keys and failing writers can make this fail; there are none here.
+    // Serialisation fails only for maps with non-string keys and for failing writers, and there are none here.
     serde_json::to_string(&text).unwrap_or_default()
 }
 
-/// Reads and checks a document.
+/// Parses and validates a document.
 ///
 /// # Errors
-/// [`DocumentError`] when the text is not a document that a node could serve by.
+/// Fails with [`DocumentError`] if the text is not a document that a node could use.
 pub fn from_json(json: &[u8]) -> Result<Ring, DocumentError> {
     let text: Text = serde_json::from_slice(json)?;
     let count = u32::try_from(text.partitions.len()).ok().and_then(|count| PartitionCount::new(count).ok());
@@ -189,7 +189,7 @@ fn placement_to_text(placement: &Placement) -> String {
     }
 }
 
-/// What a partition of the document of this epoch says.
+/// Parses one partition's string, from a document with the given epoch.
 fn placement_from_text(text: &str, document_epoch: u64) -> Option<Placement> {
     let (lists, epoch) = match text.split_once('@') {
         Some((lists, epoch)) => (lists, epoch.parse().ok().filter(|epoch| *epoch <= document_epoch)?),

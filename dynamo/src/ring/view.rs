@@ -1,10 +1,10 @@
-//! A ring as a node reads it: the document and what is derived from it once per epoch.
+//! A node's view of the ring: the document, and lookup tables that are derived from it once per epoch.
 
 use super::{Member, Placement, Ring};
 use crate::preference::{self, MemberIndex};
 use crate::token::{self, PartitionCount, Token};
 
-/// A ring document made ready for serving: partition of a key, its lists and its fallbacks without further work.
+/// A ring document prepared for fast lookups of a key's partition, lists and fallbacks.
 #[derive(Clone, Debug)]
 pub struct RingView {
     ring: Ring,
@@ -15,7 +15,7 @@ pub struct RingView {
 }
 
 impl RingView {
-    /// Derives the view; `None` if the document's number of partitions is not one that a ring can have.
+    /// Derives the view. Returns `None` if the document has an invalid number of partitions.
     #[must_use]
     pub fn new(ring: Ring) -> Option<Self> {
         let count = ring.partition_count()?;
@@ -32,7 +32,7 @@ impl RingView {
         &self.ring
     }
 
-    /// Its epoch.
+    /// The document's epoch.
     #[must_use]
     pub fn epoch(&self) -> u64 {
         self.ring.epoch
@@ -62,14 +62,14 @@ impl RingView {
         self.ring.partitions.get(partition as usize)
     }
 
-    /// Epoch since which the lists of a token's partition are what they are: what replicas compare before they act for
-    /// one another.
+    /// Returns the epoch in which the lists of the token's partition last changed. Replicas compare it before they serve each
+    /// other's requests.
     #[must_use]
     pub fn placement_epoch(&self, token: Token) -> u64 {
         self.placement_epoch_of(self.partition(token))
     }
 
-    /// The same of a partition; zero if there is no such partition.
+    /// Returns the epoch in which a partition's lists last changed, or zero if there is no such partition.
     #[must_use]
     pub fn placement_epoch_of(&self, partition: u32) -> u64 {
         self.placement(partition).map_or(0, |placement| placement.epoch)
@@ -81,19 +81,19 @@ impl RingView {
         self.ring.member(index)
     }
 
-    /// Whether the member owns a partition. Only such members stand in for others.
+    /// Returns whether the member owns a partition. Only such members act as fallbacks.
     #[must_use]
     pub fn owns(&self, index: MemberIndex) -> bool {
         self.owning.binary_search(&index).is_ok()
     }
 
-    /// Members that may stand in for an unreachable replica of the partition, in the order of the walk. None of
-    /// them is in either list of the partition. The walk goes no further than is asked for.
+    /// Returns the members that may substitute for an unreachable replica of the partition, in clockwise order. None of them is
+    /// in either list of the partition. The walk is lazy.
     pub fn fallbacks(&self, partition: u32) -> impl Iterator<Item = MemberIndex> {
         self.placement(partition).into_iter().flat_map(move |placement| {
             let listed = placement.preference.iter().filter(|&&index| self.owns(index)).count();
             preference::fallbacks(&self.owners, partition, &placement.preference)
-                // Once everybody is met, the rest of the ring need not be walked.
+                // Stop walking the ring once all owners have been found.
                 .take(self.owning.len().saturating_sub(listed))
                 .filter(|&index| !placement.names(index))
         })

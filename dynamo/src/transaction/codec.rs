@@ -1,4 +1,5 @@
-//! Records, messages and answers as bytes: on disk, and between nodes. They are versioned, and nothing else decodes.
+//! The binary format of records, messages and answers, on disk and between nodes. It is versioned, and decoding rejects any
+//! non-canonical input.
 //!
 //! ```text
 //! record    = version:u8 (1)  promised:ballot  decided:u8  optional proposal
@@ -19,13 +20,13 @@ use crate::token::SLOTS;
 use bytes::{BufMut, Bytes, BytesMut};
 
 const VERSION: u8 = 1;
-/// Precedes the condition of an intent. Earlier releases reject it, since they expect an optional there.
+/// The tag before an intent's condition. Earlier releases reject it, because they expect the 0 or 1 of an optional field.
 const CONDITION: u8 = 2;
 
 type Input = Reader<Bytes>;
 
 impl Record {
-    /// The record as bytes.
+    /// Encodes the record.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut to = begin(self.accepted.as_ref().map_or(0, room));
@@ -35,10 +36,10 @@ impl Record {
         to.freeze()
     }
 
-    /// Reads what [`encode`](Record::encode) wrote.
+    /// Decodes the output of [`encode`](Record::encode).
     ///
     /// # Errors
-    /// [`CodecError`], for anything that it would not have written.
+    /// Fails with [`CodecError`] for any other input.
     pub fn decode(encoded: Bytes) -> Result<Self, CodecError> {
         whole(encoded, |from| {
             let (promised, decided) = (ballot(from)?, from.flag()?);
@@ -48,7 +49,7 @@ impl Record {
 }
 
 impl Message {
-    /// The message as bytes.
+    /// Encodes the message.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut to = begin(match self {
@@ -83,10 +84,10 @@ impl Message {
         to.freeze()
     }
 
-    /// Reads what [`encode`](Message::encode) wrote.
+    /// Decodes the output of [`encode`](Message::encode).
     ///
     /// # Errors
-    /// [`CodecError`], for anything that it would not have written.
+    /// Fails with [`CodecError`] for any other input.
     pub fn decode(encoded: Bytes) -> Result<Self, CodecError> {
         whole(encoded, |from| match from.byte()? {
             0 => Ok(Self::Prepare(ballot(from)?)),
@@ -100,7 +101,7 @@ impl Message {
 }
 
 impl Answer {
-    /// The answer as bytes.
+    /// Encodes the answer.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let objects = |objects: &[Option<Bytes>]| objects.iter().flatten().map(|object| object.len() + 8).sum();
@@ -131,10 +132,10 @@ impl Answer {
         to.freeze()
     }
 
-    /// Reads what [`encode`](Answer::encode) wrote.
+    /// Decodes the output of [`encode`](Answer::encode).
     ///
     /// # Errors
-    /// [`CodecError`], for anything that it would not have written.
+    /// Fails with [`CodecError`] for any other input.
     pub fn decode(encoded: Bytes) -> Result<Self, CodecError> {
         whole(encoded, |from| match from.byte()? {
             0 => Ok(Self::Promised(optional(from, proposal)?)),
@@ -148,7 +149,7 @@ impl Answer {
 }
 
 impl Condition {
-    /// The condition as bytes.
+    /// Encodes the condition.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut to = begin(0);
@@ -156,10 +157,10 @@ impl Condition {
         to.freeze()
     }
 
-    /// Reads what [`encode`](Condition::encode) wrote.
+    /// Decodes the output of [`encode`](Condition::encode).
     ///
     /// # Errors
-    /// [`CodecError`], for anything that it would not have written.
+    /// Fails with [`CodecError`] for any other input.
     pub fn decode(encoded: Bytes) -> Result<Self, CodecError> {
         whole(encoded, condition)
     }
@@ -171,7 +172,7 @@ fn begin(room: usize) -> BytesMut {
     to
 }
 
-/// Bytes that a proposal takes, about.
+/// Estimates the encoded size of a proposal.
 fn room(proposal: &Proposal) -> usize {
     let items = proposal.items.iter().chain(&proposal.before);
     items.map(|item| item.key.len() + item.object.len() + 8).sum::<usize>() + 64
@@ -192,7 +193,7 @@ fn put_ballot(to: &mut BytesMut, ballot: BallotNumber) {
 
 fn ballot(from: &mut Input) -> Result<BallotNumber, CodecError> {
     let counter = from.varint()?;
-    // None gets there by counting. One from elsewhere must not make the next leader's overflow.
+    // No ballot reaches this limit by counting. Reject larger counters, which could make the next leader's counter overflow.
     if counter > Context::COUNTER_MAX {
         return Err(CodecError::NotCanonical);
     }

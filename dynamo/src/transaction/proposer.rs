@@ -1,4 +1,4 @@
-//! A leader of the transactions on a slot, for as long as its ballot lasts.
+//! The `CASPaxos` proposer: the leader of a slot's transactions, for the duration of one ballot.
 
 use super::{Answer, BallotNumber, BatchId, Condition, Item, Message, Proposal};
 use crate::object::Object;
@@ -8,34 +8,36 @@ use crate::ring::{Placement, Ring};
 use bytes::Bytes;
 use std::cmp::Ordering;
 
-/// The holders that are asked, and how many of them must answer.
+/// The replicas of a slot and their quorum sizes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Lists {
-    /// Epoch since which they are what they are.
+    /// The epoch in which the lists last changed.
     pub placement_epoch: u64,
-    /// The list by which the slot is read.
+    /// The list that serves reads of the slot, and its read quorum.
     pub reading: (Vec<MemberIndex>, usize),
     /// All lists, each of which must accept a batch.
     pub accepting: Vec<Accepting>,
 }
 
-/// A list that must accept a batch.
+/// A list that must accept a batch, with its quorum sizes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Accepting {
-    /// Its members.
+    /// The members of the list.
     pub list: Vec<MemberIndex>,
-    /// How many of them must.
+    /// Minimum number of members that must accept.
     pub least: usize,
-    /// How many are waited for while so many can be reached.
+    /// Number of members to wait for, as long as that many are reachable.
     pub wanted: usize,
 }
 
 impl Lists {
-    /// Those of a partition. A quorum is a majority, so that any two have a member in common. And so many are read from that
-    /// plain writes are met, where r + w > n. That plain reads meet a batch as well, w members are to accept it; in a ring where
-    /// fallbacks may stand in for absent members, those of the w that are absent are not waited for.
+    /// Returns the lists and quorums of a partition.
     ///
-    /// Members whose data is gone have nothing to say: of a list that has lost many, all who are left must answer.
+    /// Every quorum is at least a majority, so that any two intersect. If `r + w > n`, the read quorum also intersects the
+    /// quorums of plain writes. The leader waits for w members to accept a batch, so that plain reads see it. With sloppy
+    /// quorums, it settles for a majority if the other members are unreachable.
+    ///
+    /// Members whose data is destroyed do not vote. If a list has too few other members for a quorum, all of those must respond.
     #[must_use]
     pub fn of(ring: &Ring, placement: &Placement) -> Self {
         let quorum = |list: &[MemberIndex], plain: usize| {
@@ -55,78 +57,80 @@ impl Lists {
         Self { placement_epoch: placement.epoch, reading, accepting: accepting.collect() }
     }
 
-    /// Whether a batch may be computed from what the leader has, and be accepted by holders that have the same: any two holders that
-    /// do are more than half, and have what any two others were told. Of five holders, three can agree on what none should have.
+    /// Returns whether the leader may compute a batch from its local copies, to be accepted by replicas whose copies match. This
+    /// requires a single list of three: two matching replicas are then a majority, and have every write that any two replicas
+    /// have acknowledged. With five replicas, three could agree on a state that none of them should have.
     #[must_use]
     pub fn allows_own_copies(&self) -> bool {
         let [Accepting { list, least: 2, wanted: 2 }] = self.accepting.as_slice() else { return false };
         self.reading.1 == 2 && list.len() == 3
     }
 
-    /// Every list with the number of its members that must accept a batch, and no fewer than `replicas`.
+    /// Returns each list with the number of its members that must accept a batch, which is at least `replicas`.
     fn needed(&self, replicas: usize, of: impl Fn(&Accepting) -> usize) -> Vec<(&[MemberIndex], usize)> {
         self.accepting.iter().map(|list| (list.list.as_slice(), replicas.max(of(list)))).collect()
     }
 }
 
-/// What the leader itself has of a key: others need not send it the same again.
+/// The leader's local copy of a key. Replicas with an identical copy do not send theirs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OwnCopy {
     /// The key and its object.
     pub item: Item,
-    /// A hash of the object, as all holders make it.
+    /// The object's hash, computed in the same way on all replicas.
     pub hash: u64,
 }
 
-/// What follows from an answer.
+/// The result of processing a response, which tells the caller what to do next.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Nothing yet.
+    /// Wait for more responses.
     Waiting,
-    /// There are new [messages](Proposer::messages) to be sent.
+    /// There are new [messages](Proposer::messages) to send.
     Ask,
-    /// It has taken over, and there was nothing to decide.
+    /// The takeover is complete, and there was no batch to recover.
     TookOver,
-    /// A quorum has told what the keys hold.
+    /// The merged objects from a quorum read.
     Read(Vec<(Bytes, Object)>),
-    /// The leader may accept its own batch now: this message is for itself.
+    /// The leader may now accept its own batch: deliver this message locally.
     AcceptHere(MemberIndex, Message),
-    /// The batch is decided: to be merged into the data here, and told to the other holders.
+    /// The batch is decided: merge it into the local data, and notify the other replicas.
     Decided(BatchId, Vec<Item>),
-    /// A quorum has accepted the intent. The leader has to [commit](Proposer::commit) it, or to give up its ballot.
+    /// A quorum has accepted the intent. The leader must [commit](Proposer::commit) it or abandon its ballot.
     Prepared(BatchId),
-    /// It has found an intent while it took over, and has to [resolve](Proposer::resolve) that.
+    /// The takeover found an intent, which the leader must [resolve](Proposer::resolve).
     InDoubt(Condition),
-    /// A higher ballot was promised: this one has ended. A batch that was proposed may be decided all the same.
+    /// A replica has promised a higher ballot, so this ballot has ended. A proposed batch may still be decided.
     Lost(BallotNumber),
-    /// Too few can be reached. This ballot has ended too.
+    /// Too few replicas are reachable, so this ballot has ended.
     Failed {
-        /// How many have answered.
+        /// Number of successful responses.
         got: usize,
-        /// How many are needed.
+        /// Number of responses required.
         need: usize,
     },
 }
 
-/// A leader of the transactions on a slot.
+/// The leader of a slot's transactions.
 ///
-/// It does one thing at a time: it sends [`messages`](Proposer::messages), hears [answers](Proposer::on_reply), and is then told
-/// to [read](Proposer::read) or to [propose](Proposer::propose). It begins with taking over, which ends with the
-/// [decision](Step::Decided) that was the last before it, if there was any.
+/// It runs one round at a time: the caller sends its [`messages`](Proposer::messages), passes in the
+/// [responses](Proposer::on_reply), and then starts a [read](Proposer::read) or a [proposal](Proposer::propose). The first round
+/// is the takeover (the prepare phase), which ends with the [decision](Step::Decided) of the previous leader's last batch, if
+/// there is one.
 #[derive(Clone, Debug)]
 pub struct Proposer {
     lists: Lists,
     ballot: BallotNumber,
     number: u64,
-    /// The batch decided last, its keys, and the holders that have accepted it.
+    /// The last decided batch, its keys, and the replicas that have accepted it.
     last: Option<(BatchId, Vec<Bytes>, Vec<MemberIndex>)>,
-    /// Positions of the keys of the last read whose copies differed.
+    /// Positions, in the last read, of the keys whose copies differed.
     differing: Vec<usize>,
     question: u64,
     phase: Phase,
 }
 
-/// Different objects that holders have of a key, as they were sent and decoded. Most often there is one.
+/// The distinct copies of a key among the replicas, both encoded and decoded. Usually there is only one.
 type Versions = Vec<(Bytes, Object)>;
 
 #[derive(Clone, Debug)]
@@ -139,23 +143,25 @@ enum Phase {
     Resting,
 }
 
-/// What a batch was computed from, if not from a quorum.
+/// The state of a batch that was computed from the leader's local copies instead of a quorum read.
 #[derive(Clone, Debug)]
 struct Own {
-    /// The leader, whose copies they are.
+    /// The leader.
     me: MemberIndex,
     /// Hashes of the keys' objects.
     keys: Vec<(Bytes, u64)>,
-    /// Whether the leader was told to accept it.
+    /// Whether the leader has been asked to accept the batch.
     voted: bool,
-    /// Whether a holder has something else.
+    /// Whether a replica has reported a different copy.
     differs: bool,
 }
 
 impl Proposer {
-    /// One that takes over by a new ballot. With `resolves_proposal`, a batch is decided in that ballot: then none of an earlier one will be that
-    /// was not yet, and what its keys hold [tells](Object::progress_of) whether it was. Else that is left to the first that is
-    /// proposed, where nothing may be undecided.
+    /// Creates a leader that takes over with a new ballot.
+    ///
+    /// With `resolves_proposal`, the takeover always decides a batch in the new ballot. After that, no undecided batch of an
+    /// earlier ballot can be decided, and the keys' objects [show](Object::progress_of) whether an earlier batch was. Without it,
+    /// if the takeover finds nothing that may be undecided, earlier ballots are fenced only by the first proposal.
     #[must_use]
     pub fn take_over(lists: Lists, ballot: BallotNumber, resolves_proposal: bool) -> Self {
         let quorum = ReadQuorum::new(&lists.reading.0, lists.reading.1);
@@ -163,7 +169,8 @@ impl Proposer {
         Self { lists, ballot, number: 0, last: None, differing: Vec::new(), question: 0, phase }
     }
 
-    /// One for a holder that reads, in the ballot of a proposal, what it [lacks](super::Record::lacks) to accept it.
+    /// Creates a proposer with which a replica reads the keys that it [lacks](super::Record::lacks) to accept a proposal, using
+    /// that proposal's ballot.
     #[must_use]
     pub fn of_holder(lists: Lists, ballot: BallotNumber, known: Vec<OwnCopy>) -> Self {
         let mut reader = Self::take_over(lists, ballot, false);
@@ -171,31 +178,32 @@ impl Proposer {
         reader
     }
 
-    /// Its ballot.
+    /// The leader's ballot.
     #[must_use]
     pub fn ballot(&self) -> BallotNumber {
         self.ballot
     }
 
-    /// Whether a batch of that ballot can no longer be decided, unless it has been. To be called between two batches.
+    /// Returns whether the `earlier` ballot is fenced: none of its undecided batches can be decided any more. Call this only
+    /// between batches.
     #[must_use]
     pub fn has_fenced(&self, earlier: BallotNumber) -> bool {
         self.ballot > earlier && self.number > 0
     }
 
-    /// Number of the question that is being asked: answers to others are not heard.
+    /// Returns the number of the current round of requests. Responses to other rounds are ignored.
     #[must_use]
     pub fn question(&self) -> u64 {
         self.question
     }
 
-    /// The holders that must agree. When they are others, its ballot has ended.
+    /// Returns the replicas and quorums of this ballot. The ballot ends when the lists change.
     #[must_use]
     pub fn lists(&self) -> &Lists {
         &self.lists
     }
 
-    /// Every holder, of whichever list.
+    /// Returns the distinct replicas of all lists.
     #[must_use]
     pub fn holders(&self) -> Vec<MemberIndex> {
         let mut holders: Vec<_> = self.lists.accepting.iter().flat_map(|list| &list.list).copied().collect();
@@ -204,27 +212,29 @@ impl Proposer {
         holders
     }
 
-    /// Begins to read keys.
+    /// Starts a quorum read of these keys.
     pub fn read(&mut self, known: Vec<OwnCopy>) {
         let quorum = ReadQuorum::new(&self.lists.reading.0, self.lists.reading.1);
         let versions = vec![Versions::new(); known.len()];
         self.ask(Phase::Reading { quorum, known, versions });
     }
 
-    /// The batch decided last, as far as this ballot knows.
+    /// Returns the last decided batch that this ballot knows of.
     fn decided_last(&self) -> Option<BatchId> {
         self.last.as_ref().map(|(id, ..)| *id)
     }
 
-    /// Keys of the batch decided last. What they hold here now belongs to the next [proposal](Proposer::propose).
+    /// Returns the keys of the last decided batch. The next [proposal](Proposer::propose) must include their current local
+    /// objects.
     #[must_use]
     pub fn keys_before(&self) -> &[Bytes] {
         self.last.as_ref().map_or(&[], |(_, keys, _)| keys)
     }
 
-    /// Begins to propose a batch, and returns its name. One without items only makes sure that all before it is applied.
-    /// `before`: what the [keys](Proposer::keys_before) of the batch before hold now. `replicas`: how many of each list must
-    /// accept it, if more than a quorum.
+    /// Starts proposing a batch, and returns its ID. An empty batch only ensures that all earlier batches are applied.
+    ///
+    /// `before` has the current objects of the previous batch's [keys](Proposer::keys_before). `replicas` is the number of
+    /// members of each list that must accept, if that is more than a quorum.
     pub fn propose(&mut self, items: Vec<Item>, before: Vec<Item>, replicas: usize) -> BatchId {
         self.propose_batch(self.next_batch(items, before), replicas, None)
     }
@@ -235,7 +245,7 @@ impl Proposer {
         self.propose_batch(intent, replicas, None);
     }
 
-    /// Decides the prepared intent, whose condition is met. `None`: there is none.
+    /// Decides the prepared intent, whose condition must be satisfied. Returns `None` if no intent is prepared.
     pub fn commit(&mut self) -> Option<Step> {
         let Phase::Prepared { intent, has } = std::mem::replace(&mut self.phase, Phase::Resting) else {
             return None;
@@ -243,10 +253,11 @@ impl Proposer {
         Some(self.decided(intent, has))
     }
 
-    /// Continues to take over after [`Step::InDoubt`]. `None`: it is not in doubt.
+    /// Continues the takeover after [`Step::InDoubt`]. Returns `None` if the leader is not in doubt.
     ///
-    /// If the outcome is unknown, the intent is proposed again as it is. That fences earlier ballots, so that the slot can report outcomes
-    /// as a home slot: two slots may be in doubt about each other. After that the leader may read, but must give up its ballot.
+    /// If the outcome is unknown, the intent is re-proposed unchanged. That fences earlier ballots, so that this slot can report
+    /// outcomes as a home slot. Otherwise two slots that are in doubt about each other would deadlock. The leader may then read,
+    /// but must abandon its ballot afterwards.
     pub fn resolve(&mut self, is_committed: Option<bool>) -> Option<Step> {
         let Phase::InDoubt { intent, has, resolves_proposal } = std::mem::replace(&mut self.phase, Phase::Resting)
         else {
@@ -256,7 +267,7 @@ impl Proposer {
             Some(true) => {
                 return Some(self.recover(Proposal { condition: None, ..intent }, has, resolves_proposal));
             }
-            // Under a new id: holders that have the intent would apply it when they hear that its id is decided.
+            // Use a new ID. Otherwise replicas that have the intent would apply it when they learn that its ID is decided.
             Some(false) => Proposal { previous: intent.previous, ..self.next_batch(Vec::new(), intent.before) },
             None => intent,
         };
@@ -264,7 +275,8 @@ impl Proposer {
         Some(Step::Ask)
     }
 
-    /// Like [`propose`](Proposer::propose), for a batch that was computed from what the leader, which is `me`, has of these keys, by their hashes.
+    /// Like [`propose`](Proposer::propose), for a batch that the leader `me` computed from its local copies. `keys` has the
+    /// hashes of those copies.
     pub fn propose_from_own(
         &mut self,
         me: MemberIndex,
@@ -275,20 +287,20 @@ impl Proposer {
         self.propose_batch(self.next_batch(items, before), 0, Some(Own { me, keys, voted: false, differs: false }))
     }
 
-    /// A new batch that follows the one decided last.
+    /// Builds the batch that follows the last decided one.
     fn next_batch(&self, items: Vec<Item>, before: Vec<Item>) -> Proposal {
         let (ballot, number, placement_epoch) = (self.ballot, self.number + 1, self.lists.placement_epoch);
         let (id, previous) = (BatchId { ballot, number }, self.decided_last());
         Proposal { ballot, number, placement_epoch, id, items, previous, before, condition: None }
     }
 
-    /// Whether the batch that was proposed last has met holders that have something else than the leader.
+    /// Returns whether a replica has rejected the current proposal because its copies differ from the leader's.
     #[must_use]
     pub fn has_differed(&self) -> bool {
         matches!(&self.phase, Phase::Proposing { from: Some(Own { differs: true, .. }), .. })
     }
 
-    /// Proposes a batch in this ballot, in whichever it was proposed first.
+    /// Proposes a batch in this ballot, even if it was first proposed in another.
     fn propose_batch(&mut self, batch: Proposal, replicas: usize, from: Option<Own>) -> BatchId {
         self.number += 1;
         let (ballot, number, placement_epoch) = (self.ballot, self.number, self.lists.placement_epoch);
@@ -303,7 +315,7 @@ impl Proposer {
         self.phase = phase;
     }
 
-    /// What is to be sent to the holders that have not answered yet.
+    /// Returns the messages for the replicas that have not responded yet.
     #[must_use]
     pub fn messages(&self) -> Vec<(MemberIndex, Message)> {
         match &self.phase {
@@ -322,7 +334,7 @@ impl Proposer {
         }
     }
 
-    /// What has a holder accept a batch.
+    /// Builds the accept request for one replica.
     fn accept(&self, member: MemberIndex, proposal: &Proposal, from: Option<&Own>) -> Message {
         let mut proposal = proposal.clone();
         if self.last.as_ref().is_some_and(|(_, _, has)| has.contains(&member)) {
@@ -334,7 +346,7 @@ impl Proposer {
         }
     }
 
-    /// A holder has answered a question, or has failed to: `None`.
+    /// Processes a replica's response in round `question`. `None` means that the request failed.
     pub fn on_reply(&mut self, question: u64, from: MemberIndex, answer: Option<Answer>) -> Step {
         if question != self.question {
             return Step::Waiting;
@@ -367,7 +379,7 @@ impl Proposer {
                     own.differs |= answer == Some(Answer::Differs);
                 }
                 match quorum.add_result(from, if accepted { Outcome::Stored } else { Outcome::Failed }) {
-                    // Not as many can be reached as were wanted: those do that must.
+                    // Fewer than `wanted` replicas are reachable, so fall back to the minimum quorum.
                     Progress::Failed { .. } => {
                         quorum.replace_lists(&self.lists.needed(*replicas, |list| list.least)).progress()
                     }
@@ -383,7 +395,7 @@ impl Proposer {
         }
     }
 
-    /// Once another holder has accepted a batch that was computed from the leader's own copies, it may do so, too.
+    /// Lets the leader accept a batch that it computed from its local copies, once another replica has accepted it.
     fn vote(&mut self) -> Option<Step> {
         let Phase::Proposing { quorum, from: Some(own), .. } = &mut self.phase else { return None };
         if own.voted || quorum.acknowledged().is_empty() {
@@ -394,22 +406,22 @@ impl Proposer {
         Some(Step::AcceptHere(own.me, self.accept(own.me, proposal, Some(own))))
     }
 
-    /// Positions in the last [`Step::Read`] of the keys whose copies differed among the holders that answered.
+    /// Returns the positions, in the last [`Step::Read`], of the keys whose copies differed among the responding replicas.
     #[must_use]
     pub fn differing(&self) -> &[usize] {
         &self.differing
     }
 
-    /// Counts each holder that has not answered as failed.
+    /// Counts every replica that has not responded as failed.
     pub fn give_up(&mut self) -> Step {
         let silent: Vec<_> = self.messages().into_iter().map(|(member, _)| member).collect();
         let mut steps = silent.into_iter().map(|member| self.on_reply(self.question, member, None));
         steps.find(|step| *step != Step::Waiting).unwrap_or(Step::Failed { got: 0, need: 1 })
     }
 
-    /// Enough have answered.
+    /// Advances to the next phase after a quorum has responded.
     fn go_on(&mut self) -> Step {
-        // Later answers to the same question are not heard.
+        // Ignore late responses to the finished round.
         self.question += 1;
         match std::mem::replace(&mut self.phase, Phase::Resting) {
             Phase::Preparing { found: None, resolves_proposal: false, .. } => Step::TookOver,
@@ -442,7 +454,7 @@ impl Proposer {
         }
     }
 
-    /// Has the batch decided that was found while taking over.
+    /// Completes the batch that the takeover found, re-proposing it if necessary.
     fn recover(&mut self, found: Proposal, has: Vec<MemberIndex>, resolves_proposal: bool) -> Step {
         if !resolves_proposal && self.is_decided(&found, &has) {
             return self.decided(found, has);
@@ -451,7 +463,8 @@ impl Proposer {
         Step::Ask
     }
 
-    /// Whether a batch was decided by the lists that are still the same, if these have accepted it in the same place.
+    /// Returns whether a batch is known to be decided under the current lists, given that the replicas in `has` accepted it in
+    /// the same proposal.
     fn is_decided(&self, found: &Proposal, has: &[MemberIndex]) -> bool {
         let enough =
             |list: &Accepting| list.list.iter().filter(|&member| has.contains(member)).count() >= list.wanted;
@@ -469,7 +482,7 @@ fn to_all(members: Vec<MemberIndex>, message: &Message) -> Vec<(MemberIndex, Mes
     members.into_iter().map(|member| (member, message.clone())).collect()
 }
 
-/// Takes note of the objects of an answer. `None`: it cannot be read, and nothing was noted.
+/// Adds the objects of a response to `versions`. Returns `None`, and adds nothing, if the response is malformed.
 fn add(known: &[OwnCopy], versions: &mut [Versions], answer: &[Option<Bytes>]) -> Option<()> {
     if answer.len() != known.len() {
         return None;

@@ -1,27 +1,28 @@
-//! What a holder remembers of the transactions on a slot, and how it answers a leader.
+//! The `CASPaxos` acceptor: a replica's state for the transactions of one slot, and its responses to a leader.
 
 use super::{BallotNumber, BatchId, Condition, Item, Proposal};
 use bytes::Bytes;
 
-/// Why a batch was not accepted. Nothing was changed.
+/// The reason why a batch was not accepted. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Rejection {
     /// A higher ballot was promised.
     Promised(BallotNumber),
-    /// The batch accepted last may have been decided, and would be lost here. What a quorum has of these keys
-    /// [has to come](Record::lacks) with the proposal.
+    /// The last accepted batch may have been decided, and accepting the proposal would discard it. The proposal [must
+    /// include](Record::lacks) the result of a quorum read of these keys.
     Lacks(Vec<Bytes>),
 }
 
-/// The memory of a holder: the highest ballot it has promised, and the last batch it has accepted.
+/// A replica's acceptor state: the highest ballot that it has promised, and the last batch that it has accepted.
 ///
-/// Whatever changes it is to be durable before the leader is answered, in one commit with what is to be merged into
-/// the data. Only what follows from [`decide`](Record::decide) may be lost in a crash.
+/// Every change must be durable before the replica responds to the leader, and must be in the same commit as the items that are
+/// merged into the data. Only the effects of [`decide`](Record::decide) may be lost in a crash.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Record {
     pub(super) promised: BallotNumber,
     pub(super) accepted: Option<Proposal>,
-    /// Whether that one is known to be decided. Then it is part of the data, and only its keys are kept here.
+    /// Whether the accepted batch is known to be decided. If so, it has been merged into the data, and the record keeps only its
+    /// keys.
     pub(super) decided: bool,
 }
 
@@ -32,31 +33,32 @@ impl Record {
         self.promised
     }
 
-    /// Promises to accept nothing of a lower ballot.
+    /// Promises to accept nothing from a lower ballot.
     ///
     /// # Errors
-    /// A higher one that was promised.
+    /// Fails with the promised ballot if that is higher.
     pub fn promise(&mut self, ballot: BallotNumber) -> Result<(), BallotNumber> {
         self.check_promise(ballot)?;
         self.promised = ballot;
         Ok(())
     }
 
-    /// Whether a leader of this ballot may be told what is here.
+    /// Checks that a leader with this ballot may read from this replica.
     ///
     /// # Errors
-    /// A higher ballot that was promised.
+    /// Fails with the promised ballot if that is higher.
     pub fn check_promise(&self, ballot: BallotNumber) -> Result<(), BallotNumber> {
         if ballot < self.promised { Err(self.promised) } else { Ok(()) }
     }
 
-    /// Keys of the batch accepted last that has to make room for a proposal while it is not known here whether it was
-    /// decided. If it was, a quorum has merged it into its data before the proposal was made: so a read of these keys by the
-    /// proposal's ballot, added to [`before`](Proposal::before), has all of it.
+    /// Returns the keys that must be read before this proposal can be accepted: those of an accepted batch that the proposal
+    /// would displace while its outcome is unknown here. If that batch was decided, a quorum merged it into its data before the
+    /// proposal was made. A quorum read of these keys in the proposal's ballot, added to [`before`](Proposal::before), therefore
+    /// contains all its writes.
     #[must_use]
     pub fn lacks(&self, proposal: &Proposal) -> Vec<Bytes> {
         let Some(mine) = self.accepted.as_ref().filter(|_| !self.decided) else { return Vec::new() };
-        // One that is late, or is refused, needs nothing.
+        // A proposal that is stale or will be rejected displaces nothing.
         let is_late = mine.rank() >= proposal.rank() || proposal.ballot < self.promised;
         if is_late || mine.id == proposal.id || mine.is_decided_by(proposal) {
             return Vec::new();
@@ -65,8 +67,8 @@ impl Record {
         mine.items.iter().map(|item| &item.key).filter(|key| !comes(key)).cloned().collect()
     }
 
-    /// Whether the batch before a proposal was accepted here, in the same ballot. The leader knows that only of the replicas that answered
-    /// first, and sends the objects of that batch to all others.
+    /// Returns whether this replica has accepted the proposal's previous batch, in the same ballot. The leader knows this only
+    /// for the replicas that responded first, and sends that batch's objects to all others.
     #[must_use]
     pub fn has_previous(&self, proposal: &Proposal) -> bool {
         self.accepted
@@ -74,14 +76,14 @@ impl Record {
             .is_some_and(|mine| mine.ballot == proposal.ballot && Some(mine.id) == proposal.previous)
     }
 
-    /// Accepts a batch. Returns what is to be merged into the data in the same commit: what was decided before it.
+    /// Accepts a batch. Returns the previously decided items, which the caller must merge into the data in the same commit.
     ///
     /// # Errors
-    /// [`Rejection`].
+    /// Fails with a [`Rejection`] if a higher ballot was promised, or if the proposal lacks the keys of a displaced batch.
     pub fn accept(&mut self, mut proposal: Proposal) -> Result<Vec<Item>, Rejection> {
         self.check_promise(proposal.ballot).map_err(Rejection::Promised)?;
         if self.accepted.as_ref().is_some_and(|mine| mine.rank() >= proposal.rank()) {
-            // It has arrived before.
+            // A duplicate or stale proposal.
             return Ok(Vec::new());
         }
         let lacking = self.lacks(&proposal);
@@ -95,7 +97,7 @@ impl Record {
         if self.has_previous(&proposal) {
             sent.clear();
         }
-        // What the leader has sent is the newer state of a key.
+        // If the leader has sent an object for a key, that object is the newer state.
         merged.retain(|item| sent.iter().all(|sent| sent.key != item.key || sent.object.is_empty()));
         merged.extend(sent.into_iter().filter(|item| !item.object.is_empty()));
         self.promised = proposal.ballot;
@@ -104,8 +106,8 @@ impl Record {
         Ok(merged)
     }
 
-    /// A batch is decided. Returns what is to be merged into the data: nothing, if it is not the one accepted last or was
-    /// applied before.
+    /// Marks a batch as decided, and returns the items to merge into the data. Returns nothing if the batch is not the last
+    /// accepted one, or was already applied.
     pub fn decide(&mut self, id: BatchId) -> Vec<Item> {
         let Some(mine) = self.accepted.as_mut().filter(|mine| mine.id == id && !self.decided) else {
             return Vec::new();
@@ -116,10 +118,10 @@ impl Record {
         std::mem::replace(&mut mine.items, keys)
     }
 
-    /// The last batch that was accepted, for a leader that takes over. `present` tells what keys hold now.
+    /// Returns the last accepted batch, for a leader that is taking over. `present` returns the current object of a key.
     ///
     /// # Errors
-    /// Those of `present`.
+    /// Fails if `present` fails.
     pub fn found<E>(&self, mut present: impl FnMut(&Bytes) -> Result<Bytes, E>) -> Result<Option<Proposal>, E> {
         let Some(mut found) = self.accepted.clone() else { return Ok(None) };
         let items = if self.decided { found.items.as_mut_slice() } else { &mut [] };
@@ -129,7 +131,7 @@ impl Record {
         Ok(Some(found))
     }
 
-    /// The batch that was accepted and is not known to be decided, if it writes anything or is an intent.
+    /// Returns the accepted batch if it is not known to be decided, and has writes or is an intent.
     #[must_use]
     pub fn undecided(&self) -> Option<BatchId> {
         let matters = |mine: &&Proposal| !mine.items.is_empty() || mine.condition.is_some();
@@ -142,17 +144,18 @@ impl Record {
         self.accepted.as_ref()?.condition
     }
 
-    /// The undecided batch that writes a key, and what it writes there. A read of the key has to wait for it: a client may have been
-    /// answered already that it took place. Once it is no longer the [undecided](Record::undecided) one, what it
-    /// wrote is part of the data; those after it need not be waited for, since no client was answered for them before the read began.
+    /// Returns the undecided batch that writes a key, and its item for that key. A read of the key must wait for this batch,
+    /// because it may already have been acknowledged to a client. Once it is no longer the [undecided](Record::undecided) batch,
+    /// its writes, if decided, are in the data. The read need not wait for later batches, because none of them was acknowledged
+    /// before it started.
     #[must_use]
     pub fn undecided_item(&self, key: &[u8]) -> Option<(BatchId, &Item)> {
         let batch = self.accepted.as_ref().filter(|_| !self.decided)?;
         Some((batch.id, batch.items.iter().find(|item| item.key == key)?))
     }
 
-    /// Whether the slot is ready for its lists to change on: nothing was ever accepted here, or a batch was decided by the
-    /// lists that are what they are since this epoch.
+    /// Returns whether the slot is ready for the next step of a partition move: this replica has never accepted a batch, or its
+    /// last batch was decided by the lists of this placement epoch.
     #[must_use]
     pub fn is_decided_since(&self, placement_epoch: u64) -> bool {
         self.accepted.as_ref().is_none_or(|mine| self.decided && mine.placement_epoch == placement_epoch)
@@ -160,13 +163,13 @@ impl Record {
 }
 
 impl Proposal {
-    /// Higher than that of every proposal before it.
+    /// Returns the proposal's position in the order of all proposals. Later proposals rank higher.
     pub(super) fn rank(&self) -> (BallotNumber, u64) {
         (self.ballot, self.number)
     }
 
-    /// Whether a later proposal tells that this one was decided: it names it, or is of the same ballot, whose leader
-    /// proposes nothing before that.
+    /// Returns whether a later proposal implies that this one was decided. It does if it names this batch as its predecessor, or
+    /// if it has the same ballot, because a leader proposes a batch only after its previous one is decided.
     fn is_decided_by(&self, later: &Self) -> bool {
         later.previous == Some(self.id) || later.ballot == self.ballot
     }
