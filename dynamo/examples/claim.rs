@@ -1,4 +1,4 @@
-//! What changes of size cost: the claim beside naive modulo, random tokens and jump hash.
+//! Compares the cost of resizing a cluster under the claim algorithm, naive modulo, random tokens and jump hash.
 //!
 //! `cargo run --release -p dynamo --example claim`
 
@@ -30,7 +30,7 @@ The claim is exact; the others are measured on 65536 keys. Schemes:
 const CHANGES: [(usize, usize); 11] =
     [(3, 4), (3, 5), (3, 6), (5, 3), (5, 4), (6, 5), (10, 7), (7, 14), (16, 17), (99, 100), (100, 99)];
 
-/// One scheme's measures for one change.
+/// The measurements of one scheme for one change.
 struct Row {
     owners: f64,
     replicas: f64,
@@ -63,7 +63,7 @@ fn print(change: &str, scheme: &str, row: &Row) {
     println!("{change:>10}  {scheme:<8}{owners:>8.3}{replicas:>10.3}{max_to_mean:>10.3}{spacing:>9}");
 }
 
-/// The least that moves, as fractions of all keys and of all replicas.
+/// The minimum movement, as fractions of all keys and of all replicas.
 type Least = (f64, f64);
 
 fn members(count: usize, zones: u16) -> Vec<Candidate> {
@@ -91,7 +91,7 @@ fn owners(current: &[Vec<MemberIndex>], size: usize, zones: u16) -> Vec<MemberIn
     claim(current, &members(size, zones), N).owners
 }
 
-/// A scheme: the nodes of each of some hashes, in a cluster of a size.
+/// A placement scheme: returns the nodes for each hash, given the cluster size.
 type Scheme = dyn Fn(&[u64], usize) -> Vec<Vec<usize>>;
 
 fn keys(from: usize, to: usize, least: Least, scheme: &Scheme) -> Row {
@@ -115,7 +115,7 @@ fn max_to_mean(size: usize, lists: Vec<Vec<usize>>) -> f64 {
     (max * size) as f64 / loads.iter().sum::<usize>() as f64
 }
 
-/// SipHash-1-3 of some numbers, under a constant key: 50 bits, spread over 64.
+/// Hashes the numbers with SipHash-1-3 and a constant key. The 50 bits of the hash become the top bits of the result.
 fn hash(numbers: &[u64]) -> u64 {
     let bytes: Vec<u8> = numbers.iter().flat_map(|number| number.to_be_bytes()).collect();
     let token = Token::of(&HashKey([7; 16]), &bytes).0;

@@ -1,5 +1,6 @@
-//! One write, to be stepped through: three replicas in memory, and a leader that has them decide what a key holds. The rules are those of
-//! `dynamo::transaction`; on a node, `node/src/coordinator/slot/` sends the messages and `node/src/replica/transaction.rs` answers them.
+//! Walks through one write, with three in-memory replicas and a leader that has them decide a key's value. The protocol is that
+//! of `dynamo::transaction`. On a node, `node/src/coordinator/slot/` sends the messages and `node/src/replica/transaction.rs`
+//! responds to them.
 //!
 //! `cargo run -p dynamo --example write`
 
@@ -11,7 +12,7 @@ use dynamo::transaction::{
     Accepting, Answer, BallotNumber, Item, Lists, Message, OwnCopy, Proposer, Record, Rejection, Step,
 };
 
-/// What a replica remembers of the hash slot, and what the key holds there.
+/// A replica's acceptor state for the hash slot, and its copy of the key.
 #[derive(Default)]
 struct Replica {
     record: Record,
@@ -19,7 +20,7 @@ struct Replica {
 }
 
 impl Replica {
-    /// Answers the leader. On a node, what has changed is on the disk before that.
+    /// Responds to the leader. A real node syncs its changes to disk before it responds.
     fn answer(&mut self, message: Message) -> Answer {
         let decided = match message {
             Message::Prepare(ballot) => match self.record.promise(ballot) {
@@ -44,7 +45,7 @@ impl Replica {
     }
 }
 
-/// Sends what the leader has to ask, and returns what follows once enough have answered. Later answers change nothing.
+/// Sends the leader's messages, and returns the step that results once a quorum has responded. Later responses have no effect.
 fn ask(step: &str, leader: &mut Proposer, replicas: &mut [Replica]) -> Step {
     let (question, mut next) = (leader.question(), Step::Waiting);
     for (member, message) in leader.messages() {

@@ -1,4 +1,4 @@
-//! The failure detector: members that pause or stall are found, others are left alone.
+//! Tests that the failure detector detects paused and stalled members, and does not suspect healthy ones.
 
 #![allow(clippy::unwrap_used, reason = "tests may panic, in functions that tests share too")]
 
@@ -11,16 +11,16 @@ fn ms(millis: u64) -> Duration {
 }
 
 proptest! {
-    /// Against a list of what happened, looked at as a whole.
+    /// Compares the detector with a model, over a random sequence of events.
     #[test]
-    fn stalling_is_no_answer_while_something_waits(
+    fn stall_time_is_measured_while_prompt_requests_are_outstanding(
         events in prop::collection::vec((0u64..400, 0u8..3, any::<bool>()), 0..60),
         then in 0u64..3000,
     ) {
         let mut detector = Detector::new(ms(0));
-        // When the waiting began or was last answered; `None`: nothing waits.
+        // `from` is when prompt requests became outstanding or last got a response; `None` if none is outstanding.
         let (mut now, mut waiting, mut from) = (0, 0u32, None);
-        // The same of requests whose answers may take their time.
+        // The number of outstanding slow requests, and the time since which any request has been outstanding.
         let (mut slow, mut owed_since) = (0u32, None);
         for (step, event, prompt) in events {
             now += step;
@@ -62,7 +62,7 @@ proptest! {
 }
 
 #[test]
-fn silence_counts_from_when_something_is_asked() {
+fn silence_is_measured_from_when_a_request_is_sent() {
     let mut detector = Detector::new(ms(0));
     assert_eq!(detector.silent_while_owing(ms(9000)), ms(0));
     detector.asked(false, ms(9000));
@@ -77,7 +77,7 @@ fn silence_counts_from_when_something_is_asked() {
 }
 
 #[test]
-fn who_has_slept_listens_before_it_judges() {
+fn paused_observer_restarts_timeout_instead_of_suspecting_peer() {
     let mut silence = Silence::new(ms(1000), ms(1000), ms(250), ms(0));
     assert!(!silence.is_too_long(None, ms(999)));
     assert!(silence.is_too_long(None, ms(1000)));
@@ -85,9 +85,9 @@ fn who_has_slept_listens_before_it_judges() {
     silence.heard(ms(500));
     assert_eq!(silence.due(None), ms(1500));
     assert!(!silence.is_too_long(None, ms(1400)));
-    // The observer was stopped meanwhile: nothing is known of the other.
+    // The observer was paused, so it knows nothing about the peer.
     assert!(!silence.is_too_long(None, ms(30_000)));
     assert_eq!(silence.due(None), ms(31_000));
-    // Awake, it receives nothing either.
+    // After resuming, it still receives nothing.
     assert!(silence.is_too_long(None, ms(31_000)));
 }

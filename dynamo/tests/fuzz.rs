@@ -1,5 +1,5 @@
-//! Bytes from anyone to every decoder of this crate: nothing panics, nothing allocates more than a little for each byte
-//! that came, and what decodes is written the same way again.
+//! Feeds untrusted bytes to every decoder in this crate. No decoder may panic or allocate more than a small multiple of the input
+//! size, and any input that decodes must round-trip.
 
 #![allow(clippy::unwrap_used, reason = "tests may panic, in functions that tests share too")]
 
@@ -18,10 +18,10 @@ use dynamo::token::{HashKey, Token};
 use dynamo::transaction::{Answer, BallotNumber, BatchId, Item, Message, Proposal, Record};
 use uuid::Uuid;
 
-/// Longest value that may be made.
+/// Maximum size of a generated value.
 const VALUE_BYTES_MAX: usize = 4096;
 
-/// What a decoder may allocate at a time: what it makes of each byte, and a little for itself.
+/// Returns a decoder's allocation budget: a multiple of the input size, plus a constant.
 fn room(bytes: &[u8]) -> usize {
     64 * bytes.len() + 1024
 }
@@ -54,7 +54,7 @@ fn change(noise: &mut Noise) -> Change {
     }
 }
 
-/// An object that has been through some changes and merges.
+/// Generates an object by applying random changes and merges.
 fn object(noise: &mut Noise) -> Object {
     let mut objects = [Object::default(), Object::default(), Object::default()];
     for _ in 0..noise.below(12) {
@@ -107,7 +107,7 @@ fn check(bytes: &Bytes, mate: &Object) {
     }
 }
 
-/// A change that is within the limits can be carried out in little more room than what it leaves takes.
+/// Checks that applying a change within the size limit allocates memory only in proportion to its inputs and result.
 fn carry_out(change: &Change, object: &Object) {
     if change.bytes() > VALUE_BYTES_MAX {
         return;
@@ -197,9 +197,9 @@ fn ring(noise: &mut Noise) -> Ring {
     }
 }
 
-/// A ring that could be read can be written, read again, and served by.
+/// Checks that any ring that parses also round-trips, and can be used for lookups.
 fn check_ring(text: &str) {
-    // serde keeps what it has read of an object of an unknown order; the bound is wider.
+    // serde buffers the fields of an object whose order it does not know, so the budget is larger.
     let Ok(ring) = within(4 * room(text.as_bytes()), || from_json(text.as_bytes())) else { return };
     assert_eq!(from_json(to_json(&ring).as_bytes()).unwrap(), ring);
     let Some(view) = RingView::new(ring) else { panic!("a ring that was read cannot be served by: {text}") };

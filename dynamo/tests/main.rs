@@ -1,4 +1,5 @@
-//! The algorithms against their definitions, oracles and models. One program, so that they are linked once and run side by side.
+//! Tests the algorithms against their definitions, oracles and models. The tests form one binary, so that they are linked once
+//! and run in parallel.
 
 mod claim;
 mod detector;

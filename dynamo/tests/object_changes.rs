@@ -1,7 +1,8 @@
-//! Counters, sets and hashes against an oracle: replicas change them and exchange them in random order, and what is
-//! seen must be what the explicit causal history says.
+//! Tests counters, sets and hashes against an oracle. Replicas modify and exchange objects in random order, and the visible value
+//! must match the explicit causal history.
 //!
-//! The oracle knows nothing of dots, tallies or cells. It keeps, for every change, the changes its replica knew of.
+//! The oracle does not use dots, tallies or cells. For every change, it records the changes that the replica knew of at that
+//! time.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
@@ -14,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 const REPLICAS: usize = 3;
 
-/// What a client asks; of sets and hashes there are few names, so that changes meet.
+/// A client operation. Sets and hashes use few distinct names, so that operations conflict.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Ask {
     Set(i64),
@@ -36,7 +37,7 @@ enum Step {
         from: usize,
         to: usize,
     },
-    /// Its state is sent to all others much later, perhaps again and again.
+    /// Saves the replica's state as a message, which may be delivered much later, to any replica and repeatedly.
     Keep {
         replica: usize,
     },
@@ -44,7 +45,7 @@ enum Step {
         message: usize,
         to: usize,
     },
-    /// The replica issues by a new actor from now on.
+    /// The replica switches to a new actor.
     Rebirth {
         replica: usize,
     },
@@ -111,7 +112,7 @@ impl Run {
     fn ask(&mut self, replica: usize, ask: &Ask, skew: u64) {
         let here = &self.replicas[replica];
         let actor = Actor { incarnation: replica as u64, birth: self.actor_ids[replica] };
-        // Unique, later than all that is known here, and else as the replica's own clock has it.
+        // The timestamp is unique, later than all that this replica knows, and otherwise follows the replica's skewed clock.
         self.clock += 1;
         let after = here.object.max_timestamp().map_or(0, |newest| newest.0 / 1000 + 1);
         let timestamp = Hlc(after.max(self.clock.saturating_sub(skew)) * 1000 + self.clock);
@@ -178,7 +179,7 @@ impl Run {
         if self.kind == Kind::Set { !self.puts(known, name).is_empty() } else { self.field(known, name).is_some() }
     }
 
-    /// The newest of all writes that replace everything before them.
+    /// Returns the timestamp of the newest write that replaces the whole key.
     fn wiped(&self, known: &BTreeSet<usize>) -> Hlc {
         let wipes = known.iter().map(|&event| &self.events[event]);
         let wipes = wipes.filter(|event| matches!(event.ask, Ask::Set(_) | Ask::Delete));
@@ -189,7 +190,7 @@ impl Run {
         matches!(event.ask, Ask::Set(_) | Ask::Delete)
     }
 
-    /// Puts of a name that nothing known has replaced.
+    /// Returns the puts of a name that no known event has replaced.
     fn puts(&self, known: &BTreeSet<usize>, name: u8) -> Vec<&Event> {
         let wiped = self.wiped(known);
         let of_name = |event: &Event| match event.ask {
@@ -206,7 +207,7 @@ impl Run {
             .collect()
     }
 
-    /// The sum of those additions that nothing has replaced; `None`: there are none.
+    /// Returns the sum of the increments that have not been replaced, or `None` if there are none.
     fn additions(
         &self,
         known: &BTreeSet<usize>,
@@ -230,7 +231,7 @@ impl Run {
                 let seen = known
                     .iter()
                     .any(|&event| replaces(&self.events[event]) && self.events[event].past.contains(&addition));
-                // Its own actor knew, when it went on, that a newer write had replaced all so far.
+                // At a later increment, the actor knew that a newer write had replaced all its earlier increments.
                 let left_behind = additions[at + 1..].iter().any(|&later| {
                     let before = additions.iter().take_while(|&&other| other != later).last();
                     before.is_some_and(|&before| {
@@ -375,21 +376,21 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
 
     #[test]
-    fn counters_are_what_their_history_says(steps in steps(Kind::String)) {
+    fn counters_match_their_causal_history(steps in steps(Kind::String)) {
         run(Kind::String, &steps);
     }
 
     #[test]
-    fn sets_are_what_their_history_says(steps in steps(Kind::Set)) {
+    fn sets_match_their_causal_history(steps in steps(Kind::Set)) {
         run(Kind::Set, &steps);
     }
 
     #[test]
-    fn hashes_are_what_their_history_says(steps in steps(Kind::Hash)) {
+    fn hashes_match_their_causal_history(steps in steps(Kind::Hash)) {
         run(Kind::Hash, &steps);
     }
 
-    /// Of all states that came about, of one kind or mixed with those of another key: merging is a join.
+    /// Merging is a join on the states that a run produces, for each type.
     #[test]
     fn merging_is_commutative_associative_and_idempotent(
         (kind, steps) in prop_oneof![Just(Kind::String), Just(Kind::Set), Just(Kind::Hash)]
@@ -411,7 +412,7 @@ proptest! {
         }
     }
 
-    /// Whatever is done at whatever replicas: when all have met all, no addition is missing.
+    /// Wherever the increments are executed, none is missing after all replicas have exchanged their state.
     #[test]
     fn no_increment_is_lost(additions in prop::collection::vec((0..REPLICAS, -100i64..100), 1..60), order in any::<u64>()) {
         let mut run = Run::new(Kind::String);
@@ -452,16 +453,16 @@ fn string(text: &'static str, timestamp: u64, expires_at_ms: Option<u64>) -> Val
 }
 
 #[test]
-fn adding_to_a_number_that_was_set_as_in_redis() {
+fn increment_applies_to_a_number_written_by_set() {
     let five = Object::default().overwrite(by(1, 0, 0).actor, string("5", 10, None));
     let (six, outcome) = five.change(&Change::Increment { by: 1 }, by(1, 20, 20));
     assert_eq!(outcome, Outcome::Number(6));
     assert_eq!(text(&six.unwrap(), 20).unwrap(), "6");
 }
 
-/// A counter whose time has come counts from zero, and whoever adds to it at that time is not lost.
+/// An expired counter restarts from zero, and concurrent increments after the expiry are not lost.
 #[test]
-fn a_counter_that_expired_starts_anew_at_every_replica() {
+fn expired_counter_restarts_from_zero_on_every_replica() {
     let old = Object::default().overwrite(by(1, 0, 0).actor, string("5", 10, Some(100)));
     let old = changed(&old, &Change::Increment { by: 2 }, by(2, 20, 20));
     assert_eq!(text(&old, 99).unwrap(), "7");
@@ -474,7 +475,7 @@ fn a_counter_that_expired_starts_anew_at_every_replica() {
 }
 
 #[test]
-fn an_expiry_does_not_undo_what_is_added_or_set_at_the_same_time() {
+fn expire_does_not_undo_concurrent_increment_or_set() {
     let old = Object::default().overwrite(by(1, 0, 0).actor, string("5", 10, None));
     let expire = Change::Expire { at_ms: Some(1000), only: dynamo::object::ExpiryCondition::Always, read: false };
     let expiring = changed(&old, &expire, by(1, 30, 30));
@@ -487,7 +488,7 @@ fn an_expiry_does_not_undo_what_is_added_or_set_at_the_same_time() {
 }
 
 #[test]
-fn a_set_that_expired_is_empty_and_what_is_added_then_stays() {
+fn expired_set_is_empty_and_keeps_later_additions() {
     let add = |object: &Object, member: &'static str, by| {
         changed(object, &Change::AddMembers(vec![Bytes::from_static(member.as_bytes())]), by)
     };
@@ -504,7 +505,7 @@ fn a_set_that_expired_is_empty_and_what_is_added_then_stays() {
 }
 
 #[test]
-fn of_two_kinds_written_at_the_same_time_the_later_is_seen_and_the_next_change_clears_up() {
+fn later_of_two_concurrent_types_wins_and_next_change_drops_the_other() {
     let set = changed(&Object::default(), &Change::AddMembers(vec!["a".into()]), by(1, 10, 10));
     let field = vec![("f".into(), "v".into())];
     let hash = changed(&Object::default(), &Change::SetFields(field), by(2, 20, 20));
@@ -517,9 +518,9 @@ fn of_two_kinds_written_at_the_same_time_the_later_is_seen_and_the_next_change_c
     assert_eq!(gone.merge(&set), gone, "what was hidden is gone, too");
 }
 
-/// A delete reaches what its coordinator has not seen, as long as it is older.
+/// A delete also removes older data that its coordinator has not seen.
 #[test]
-fn a_delete_takes_all_that_was_before_it() {
+fn delete_removes_all_older_data() {
     let set = changed(&Object::default(), &Change::AddMembers(vec!["a".into()]), by(1, 10, 10));
     let counted = changed(&Object::default(), &Change::Increment { by: 1 }, by(1, 10, 10));
     let tombstone = Value { timestamp: Hlc::from_wall(20), expires_at_ms: None, payload: Payload::Tombstone };
@@ -531,7 +532,7 @@ fn a_delete_takes_all_that_was_before_it() {
 }
 
 #[test]
-fn keeping_and_testing() {
+fn conditional_replace_checks_value_and_keeps_expiry() {
     let replace = |bytes: &'static str, only| Change::Replace {
         bytes: Some(Bytes::from_static(bytes.as_bytes())),
         expiry: Expiry::Keep,
@@ -548,9 +549,9 @@ fn keeping_and_testing() {
     assert_eq!(text(&after, 500), None);
 }
 
-/// Each that was inserted for itself would move all those behind it: half a million took an hour.
+/// Inserting members one by one takes quadratic time: about an hour for half a million.
 #[test]
-fn many_members_are_added_in_one_go() {
+fn adding_many_members_is_not_quadratic() {
     let members: Vec<Bytes> = (0..500_000).rev().map(|number| Bytes::from(format!("{number:06}"))).collect();
     let set = changed(&Object::default(), &Change::AddMembers(members), by(1, 10, 10));
     let visible = set.visible(10).unwrap();
@@ -558,7 +559,7 @@ fn many_members_are_added_in_one_go() {
 }
 
 #[test]
-fn of_several_values_for_a_field_the_last_counts() {
+fn last_value_wins_for_a_repeated_field() {
     let fields = [("a", "1"), ("b", "2"), ("a", "3")].map(|(field, value)| (field.into(), value.into()));
     let hash = changed(&Object::default(), &Change::SetFields(fields.to_vec()), by(1, 10, 10));
     assert_eq!(hash.visible(10).unwrap().field(b"a").as_deref(), Some(&b"3"[..]));

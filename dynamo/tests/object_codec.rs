@@ -1,4 +1,4 @@
-//! The bytes of objects and contexts: fixed once and for all, and safe to read from anyone.
+//! Tests that the encoding of objects and contexts is stable, and that decoding is safe on untrusted input.
 
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
@@ -26,7 +26,7 @@ fn sample() -> Object {
         .put(second, &Context::default(), deleted)
 }
 
-/// A hash with a counter, a set beside it and an expiry.
+/// An object with a hash that has a counter field and an expiry, merged with a concurrent set and counter.
 fn structured() -> Object {
     let by = |birth, timestamp| By {
         actor: Actor { incarnation: 0x1122_3344_5566_7788, birth },
@@ -44,11 +44,11 @@ fn structured() -> Object {
 }
 
 #[test]
-fn the_format_of_more_than_a_string_is_this() {
+fn structured_object_format_is_stable() {
     let stamp = |low: u8| [low, 0, 0, 0, 0, 0, 0, 0];
     let incarnation = [0x88, 0x77, 0x66, 0x55, 0x44, 0x33, 0x22, 0x11];
     let expected: Vec<u8> = [
-        // Two actors with three events and one, no siblings; nothing replaced; the expiry.
+        // Two actors with three events and one event, and no siblings; `wiped` is zero; the expiry.
         &[2, 2][..],
         &incarnation,
         &[0xac, 0x02, 3, 0],
@@ -58,7 +58,7 @@ fn the_format_of_more_than_a_string_is_this() {
         &[2],
         &stamp(7),
         &[0x80, 0x01],
-        // What was added to the string: one, of which nothing has been cleared.
+        // The string's tallies: one, with nothing cleared.
         &[1],
         &incarnation,
         &[0xae, 0x02],
@@ -66,7 +66,7 @@ fn the_format_of_more_than_a_string_is_this() {
         &[2],
         &stamp(0),
         &[0],
-        // The member, the field and the field that was added to.
+        // The cells: the member, the plain field, and the incremented field.
         &[3, 0, 1, b'a', 1, 1, 1],
         &stamp(4),
         &[1, 1, b'f', 1, 0, 1],
@@ -85,14 +85,14 @@ fn the_format_of_more_than_a_string_is_this() {
     assert_eq!(Object::decode(Bytes::from(expected)), Ok(structured()));
 }
 
-/// What lies on disks: if this fails, the format has changed and needs another version byte.
+/// Pins the on-disk format. If this test fails, the format has changed and needs a new version byte.
 #[test]
-fn the_format_is_this() {
+fn plain_object_and_context_formats_are_stable() {
     let stamp = [8, 7, 6, 5, 4, 3, 2, 1];
     let incarnation = [0x88, 0x77, 0x66, 0x55, 0x44, 0x33, 0x22, 0x11];
     let expected: Vec<u8> = [
         &[1, 2][..],
-        // Actor of birth 300, three events, the values of the third and of the second.
+        // The actor with birth 300: three events, and the values of the third and the second.
         &incarnation,
         &[0xac, 0x02, 3, 2],
         &[2],
@@ -102,7 +102,7 @@ fn the_format_is_this() {
         &stamp,
         &[3],
         b"xyz",
-        // Actor of birth 301, one event, a tombstone.
+        // The actor with birth 301: one event, a tombstone.
         &incarnation,
         &[0xad, 0x02, 1, 1],
         &[1],
@@ -120,8 +120,8 @@ fn the_format_is_this() {
 }
 
 #[test]
-fn one_value_of_one_actor_costs_less_than_forty_bytes() {
-    // Births of a node that has been writing for years, a value of a kilobyte, an expiry.
+fn single_value_overhead_is_under_forty_bytes() {
+    // The birth of a node that has been writing for years, a 1 kB value, and an expiry.
     let actor = Actor { incarnation: u64::MAX, birth: 1 << 50 };
     let value = Value { expires_at_ms: Some(1 << 41), ..bytes_value(&[7; 1000]) };
     let object = Object::default().put(actor, &Context::default(), value);
@@ -141,7 +141,7 @@ fn values_share_the_memory_of_the_input() {
 }
 
 #[test]
-fn damage_is_named() {
+fn corrupt_input_yields_specific_errors() {
     let decode = |bytes: &[u8]| Object::decode(Bytes::copy_from_slice(bytes));
     let encoded = sample().encode();
     assert_eq!(decode(&[]), Err(CodecError::Truncated));
@@ -149,7 +149,7 @@ fn damage_is_named() {
     assert_eq!(decode(&[2, 0]), Err(CodecError::Truncated));
     assert_eq!(decode(&[1, 0, 9, 9]), Err(CodecError::Trailing(2)));
     assert_eq!(decode(&[&encoded[..], &[0]].concat()), Err(CodecError::Trailing(1)));
-    // A number of entries in two bytes where one would do.
+    // An entry count in two bytes where one is enough.
     assert_eq!(decode(&[1, 0x80, 0x00]), Err(CodecError::NotCanonical));
     // A birth of 64 bits, and one of 65.
     let birth = |top: u8| [&[1, 1, 0, 0, 0, 0, 0, 0, 0, 0][..], &[0xff; 9], &[top, 1, 0]].concat();
@@ -178,7 +178,7 @@ fn damage_is_named() {
     assert_eq!(decode(&object(&[entry(1, &unknown_flag)])), Err(CodecError::NotCanonical));
 }
 
-/// Counts and lengths far beyond the input must not be believed: this would ask for exabytes.
+/// Counts and lengths that exceed the input must be rejected before allocation. These would require exabytes.
 #[test]
 fn large_counts_allocate_nothing() {
     let most = [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x01];
@@ -206,7 +206,7 @@ fn contexts_are_bounded() {
     assert_eq!(Context::decode(&most.encode()), Ok(most.clone()));
     let beyond = Context::from_iter([(actor, Context::COUNTER_MAX + 1)]);
     assert_eq!(Context::decode(&beyond.encode()), Err(ContextError::Counter(Context::COUNTER_MAX + 1)));
-    // Forged, it still leaves room to write on.
+    // Even after a forged maximum counter, the key can still be written.
     let object = Object::default().put(actor, &most, bytes_value(b"x"));
     assert_eq!(Object::decode(object.encode()), Ok(object));
 }
@@ -214,9 +214,9 @@ fn contexts_are_bounded() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(20_000))]
 
-    /// Anything that decodes is the encoding of what it decodes to, and so is every context; nothing panics.
+    /// Any input that decodes as an object or a context is its canonical encoding, and no input causes a panic.
     #[test]
-    fn bytes_from_anyone_are_refused_or_canonical(bytes in hostile()) {
+    fn untrusted_bytes_are_rejected_or_canonical(bytes in hostile()) {
         let bytes = Bytes::from(bytes);
         if let Ok(object) = Object::decode(bytes.clone()) {
             prop_assert_eq!(&object.encode(), &bytes);
@@ -228,7 +228,7 @@ proptest! {
     }
 
     #[test]
-    fn no_prefix_of_an_object_is_an_object(keep in 0.0..1.0f64) {
+    fn truncated_object_is_rejected(keep in 0.0..1.0f64) {
         for encoded in [sample().encode(), structured().encode()] {
             let kept = (encoded.len() as f64 * keep) as usize;
             prop_assert_eq!(Object::decode(encoded.slice(..kept)), Err(CodecError::Truncated));
@@ -236,7 +236,8 @@ proptest! {
     }
 }
 
-/// Noise, noise behind a good start, and good encodings with a few bytes changed, which get furthest.
+/// Generates random bytes, random bytes after a valid prefix, and valid encodings with a few bytes changed. The last kind gets
+/// furthest into the decoder.
 fn hostile() -> impl Strategy<Value = Vec<u8>> {
     let good = prop_oneof![
         Just(sample().encode().to_vec()),

@@ -1,8 +1,8 @@
-//! Objects against an oracle: several replicas and clients put, get, exchange and forget in random order, and every
-//! object must hold exactly the writes that the explicit causal history says are concurrent.
+//! Tests objects against an oracle. Several replicas and clients put, get, exchange and lose state in random order. Every object
+//! must hold exactly the writes that are concurrent in the explicit causal history.
 //!
-//! The oracle knows nothing of dots, counters or contexts. It keeps, for every write, the set of writes its client had
-//! seen; for every replica, the set of writes it knows of; siblings are the maximal elements of that set.
+//! The oracle does not use dots, counters or contexts. For every write, it records the set of writes that the client had seen.
+//! For every replica, it records the set of known writes, whose maximal elements are the siblings.
 
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
@@ -13,37 +13,39 @@ use std::collections::BTreeSet;
 const REPLICAS: usize = 4;
 const CLIENTS: usize = 3;
 
-/// Writes are numbered in the order in which they happen; the number is the value, too.
+/// Writes are numbered in the order in which they happen. The number is also the written value.
 type Event = u64;
 type History = BTreeSet<Event>;
 
-/// One step of a run. Replicas and clients are numbers below [`REPLICAS`] and [`CLIENTS`]; messages are taken modulo
-/// the number of those sent so far.
+/// One step of a run. Replicas and clients are numbers below [`REPLICAS`] and [`CLIENTS`]. Message numbers are taken modulo the
+/// number of messages sent so far.
 #[derive(Clone, Copy, Debug)]
 enum Step {
-    /// A client reads and remembers the context instead of what it remembered before.
+    /// A client reads, and replaces its saved context with the result.
     Get { client: usize, replica: usize },
-    /// A client reads one more replica, and remembers both.
+    /// A client reads another replica, and merges the result into its saved context.
     GetMore { client: usize, replica: usize },
-    /// A client writes with what it remembers, which stays what it is: the next write races with this one.
+    /// A client writes with its saved context. The context is not updated, so the client's next write is concurrent with this
+    /// one.
     Put { client: usize, replica: usize },
     /// A client that has read nothing writes.
     PutBlind { replica: usize },
-    /// A write that covers all the replica knows.
+    /// A write whose context covers all events that the replica knows.
     Overwrite { replica: usize },
-    /// A replica sends its object; it stays in the network and can arrive any number of times, at any time.
+    /// A replica sends its object. The message stays in the network, and can arrive at any time and any number of times.
     Send { replica: usize },
     /// An object that was sent arrives.
     Arrive { message: usize, replica: usize },
-    /// A fallback takes a write for a key of which it knows nothing, and sends it on.
+    /// A fallback coordinates a write for a key for which it has no state, and sends the result.
     PutElsewhere { client: usize },
-    /// A replica starts again from the state it saved last: what came later is lost to it.
+    /// A replica restarts from its last saved state, and loses all later changes.
     Restart { replica: usize },
-    /// A replica's state is durable up to here.
+    /// A replica makes its current state durable.
     Save { replica: usize },
-    /// A replica has dropped the partition. What it wrote before may come back to it from others.
+    /// A replica drops the partition. Its earlier writes may come back from other replicas.
     Wipe { replica: usize },
-    /// One leads all through the removal of what it notes in vain, which gets to those replicas whose bits are set.
+    /// The leader coordinates the pruning of its obsolete version vector entries. The removal reaches only the replicas whose
+    /// bits are set.
     RemoveNotes { leader: usize, reached: u8 },
 }
 
@@ -66,7 +68,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// An object and what the oracle says is known where it lies.
+/// An object, and the events that this copy knows according to the oracle.
 #[derive(Clone, Default)]
 struct Copy {
     object: Object,
@@ -77,7 +79,7 @@ struct Copy {
 struct Replica {
     now: Copy,
     saved: Copy,
-    /// Births before this one belong to a state that is lost in part.
+    /// Births below this one belong to a state that was partly lost.
     birth_floor: u64,
 }
 
@@ -92,13 +94,13 @@ struct World {
     replicas: [Replica; REPLICAS],
     clients: [Client; CLIENTS],
     network: Vec<Copy>,
-    /// By event: what its client had seen. Closed: with an event it contains what that one had seen.
+    /// For each event, the events that its client had seen. These sets are transitively closed.
     past: Vec<History>,
     actor_ids: u64,
 }
 
 impl World {
-    /// The maximal elements: known events that no known event's client had seen.
+    /// Returns the maximal elements: the known events that are not in the causal past of another known event.
     fn siblings(&self, known: &History) -> History {
         let replaced: History = known.iter().flat_map(|event| &self.past[*event as usize]).copied().collect();
         known.difference(&replaced).copied().collect()
@@ -123,7 +125,7 @@ impl World {
         self.actor_ids
     }
 
-    /// The replica's own actor if it is of a state that is complete, else a new one.
+    /// Returns the replica's existing actor if its state is complete, and a new actor otherwise.
     fn actor(&mut self, replica: usize) -> Actor {
         let incarnation = replica as u64;
         let Replica { now, birth_floor, .. } = &self.replicas[replica];
@@ -131,14 +133,14 @@ impl World {
         own.unwrap_or_else(|| Actor { incarnation, birth: self.birth() })
     }
 
-    /// As `dynamo::collect` has it, for objects that live.
+    /// Models the protocol of `dynamo::collect` for live objects.
     fn remove_notes(&mut self, leader: usize, reached: u8) {
         let is_holder = |incarnation| incarnation < REPLICAS as u64;
         let notes = self.replicas[leader].now.object.needless_notes(is_holder, 5);
         if !self.replicas.iter().all(|replica| replica.now.object.has_replaced(&notes)) {
             return;
         }
-        // What was under way has arrived by now, where it was no news.
+        // By now, all messages in flight have arrived, and contained nothing new.
         self.network.clear();
         for (at, replica) in self.replicas.iter_mut().enumerate() {
             replica.saved = replica.now.clone();
@@ -239,8 +241,8 @@ fn event_of(value: &Value) -> Event {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(1500))]
 
-    /// At every step every replica and every message holds exactly the maximal elements of its history; and when all
-    /// that survives has met, every replica holds the same object.
+    /// After every step, each replica and message holds exactly the maximal elements of its history. After all remaining copies
+    /// are merged, the result is the same in any order.
     #[test]
     fn siblings_are_the_maximal_elements_of_the_history(steps in prop::collection::vec(step(), 1..120)) {
         let mut world = World::default();
@@ -266,7 +268,7 @@ proptest! {
         }
     }
 
-    /// The last writer is the sibling with the highest timestamp, deletes and expiry included.
+    /// The winner is the sibling with the highest timestamp, even if it is a tombstone or has expired.
     #[test]
     fn the_last_writer_is_the_newest_sibling(steps in prop::collection::vec(step(), 1..60), now_ms in 0u64..60) {
         let mut world = World::default();

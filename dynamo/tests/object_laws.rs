@@ -1,11 +1,11 @@
-//! What holds for any objects, however they came about: merging is a join, equality is equality of bytes.
+//! Laws that hold for arbitrary objects: merging is a join, and objects are equal exactly if their encodings are.
 
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::{Actor, Context, Object, Payload, Value};
 use proptest::prelude::*;
 
-/// Few actors and small counters, so that objects meet often.
+/// Few actors and small counters, so that objects often overlap.
 fn actor() -> impl Strategy<Value = Actor> {
     (0u64..3, 1u64..3).prop_map(|(incarnation, birth)| Actor { incarnation, birth })
 }
@@ -27,8 +27,8 @@ fn value() -> impl Strategy<Value = Value> {
     })
 }
 
-/// Any sequence of puts, by any actor, with any context: also what no honest run produces, such as a dot with two
-/// values or contexts of events that never were.
+/// Applies arbitrary puts with arbitrary actors and contexts. This includes states that no correct run produces, such as a dot
+/// with two values, or contexts that cover nonexistent events.
 fn object() -> impl Strategy<Value = Object> {
     prop::collection::vec((actor(), context(), value()), 0..8).prop_map(|puts| {
         puts.into_iter()
@@ -49,7 +49,7 @@ proptest! {
     }
 
     #[test]
-    fn equal_objects_have_equal_bytes_and_others_have_not(a in object(), b in object()) {
+    fn objects_are_equal_exactly_if_their_encodings_are(a in object(), b in object()) {
         prop_assert_eq!(a == b, a.encode() == b.encode());
     }
 
@@ -70,7 +70,7 @@ proptest! {
     }
 
     #[test]
-    fn contexts_join_like_sets(a in context(), b in context()) {
+    fn contexts_merge_by_pointwise_maximum(a in context(), b in context()) {
         let both: Context = a.iter().chain(b.iter()).collect();
         prop_assert_eq!(&both, &b.iter().chain(a.iter()).collect());
         for incarnation in 0..3 {
@@ -82,7 +82,7 @@ proptest! {
     }
 
     #[test]
-    fn what_can_be_read_follows_from_the_siblings(object in object(), now_ms in 0u64..5) {
+    fn object_is_live_exactly_if_a_sibling_is(object in object(), now_ms in 0u64..5) {
         let values = || object.siblings().map(|(_, value)| value);
         prop_assert_eq!(object.live_at(now_ms), values().any(|value| value.live_at(now_ms)));
         if object.visible(now_ms).is_some() {

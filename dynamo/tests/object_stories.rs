@@ -1,4 +1,4 @@
-//! Races and losses known from the literature, one by one.
+//! Individual races and data loss scenarios, many of them from the literature.
 
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
@@ -26,12 +26,12 @@ fn texts(object: &Object) -> Vec<String> {
     texts
 }
 
-/// What a reader of one value is given: the last writer's, unless that has deleted the key or has expired.
+/// Returns the value that a single-value reader sees: the last write, unless it is a tombstone or has expired.
 fn shown(object: &Object, now_ms: u64) -> Option<Bytes> {
     object.visible(now_ms).map(|visible| visible.string())
 }
 
-/// Preguiça et al., figure 3: with one entry per server, a plain version vector calls the second of these newer.
+/// Preguiça et al., figure 3: a plain version vector with one entry for each server would treat the second write as newer.
 #[test]
 fn two_clients_that_race_through_one_replica_leave_two_siblings() {
     let start = Object::default().put(A, &Context::default(), value("start", 1));
@@ -45,7 +45,7 @@ fn two_clients_that_race_through_one_replica_leave_two_siblings() {
 }
 
 #[test]
-fn two_replicas_that_write_apart_keep_both_values_until_someone_has_read_both() {
+fn concurrent_writes_stay_siblings_until_a_client_has_read_both() {
     let at_a = Object::default().put(A, &Context::default(), value("a", 1));
     let at_b = Object::default().put(B, &Context::default(), value("b", 2));
     let both = at_a.merge(&at_b);
@@ -63,7 +63,7 @@ fn a_blind_put_never_destroys_a_value() {
 
 /// A client read at one replica and writes at another that does not have that value yet.
 #[test]
-fn a_value_that_was_replaced_before_it_arrived_stays_away() {
+fn value_replaced_before_it_arrives_is_discarded() {
     let at_a = Object::default().put(A, &Context::default(), value("old", 1));
     let at_b = Object::default().put(B, &at_a.context(), value("new", 2));
     assert_eq!(texts(&at_b), ["new"]);
@@ -72,18 +72,18 @@ fn a_value_that_was_replaced_before_it_arrived_stays_away() {
 }
 
 #[test]
-fn a_delete_replaces_what_it_has_seen_and_stands_beside_the_rest() {
+fn delete_replaces_seen_values_and_is_sibling_of_concurrent_ones() {
     let object = Object::default().put(A, &Context::default(), value("seen", 1));
     let deleted = object.put(A, &object.context(), tombstone(3));
     assert!(deleted.dead_from_ms() == Some(0) && !deleted.live_at(0) && shown(&deleted, 0).is_none());
-    // The other write happened at the same time; whether it or the delete wins for a reader of one value is a matter
-    // of timestamps, for a reader of siblings of nothing.
+    // The other write is concurrent with the delete. Timestamps pick the winner for a single-value reader, but a reader of
+    // siblings always sees the write.
     let raced = deleted.merge(&object.put(B, &object.context(), value("raced", 2)));
     assert_eq!(texts(&raced), ["(deleted)", "raced"]);
     assert!(raced.live_at(0) && shown(&raced, 0).is_none() && raced.dead_from_ms().is_none());
 }
 
-/// Riak's kv679: a replica forgets a key, its actor starts again at one, and a write vanishes.
+/// Riak's kv679: a replica forgets a key, its actor's counter restarts at one, and a write is lost.
 #[test]
 fn a_replica_that_forgot_a_key_needs_a_new_birth() {
     let before = Object::default().put(A, &Context::default(), value("first", 1)).overwrite(A, value("second", 2));
@@ -104,9 +104,9 @@ fn a_replica_that_forgot_a_key_needs_a_new_birth() {
     assert_eq!(merged.own_actor(0xc, |_| true), None);
 }
 
-/// The other half of kv679: a copy that still has the old values meets a context that covers them.
+/// The other half of kv679: a copy that still has the old values is merged with a write whose context covers them.
 #[test]
-fn a_new_birth_does_not_bring_replaced_values_back() {
+fn new_birth_does_not_resurrect_replaced_values() {
     let old = Object::default().put(A, &Context::default(), value("old", 1));
     let reborn = Actor { birth: 2, ..A };
     let new = Object::default().put(reborn, &old.context(), value("new", 2));
@@ -114,7 +114,7 @@ fn a_new_birth_does_not_bring_replaced_values_back() {
 }
 
 #[test]
-fn of_equal_timestamps_the_same_value_wins_everywhere() {
+fn timestamp_tie_has_same_winner_on_all_replicas() {
     let at_a = Object::default().put(A, &Context::default(), value("a", 7));
     let at_b = Object::default().put(B, &Context::default(), value("b", 7));
     assert_eq!(shown(&at_a.merge(&at_b), 0).unwrap(), "b");
@@ -122,7 +122,7 @@ fn of_equal_timestamps_the_same_value_wins_everywhere() {
 }
 
 #[test]
-fn an_expired_winner_does_not_let_an_older_value_through() {
+fn expired_winner_does_not_expose_an_older_value() {
     let expiring = Value { expires_at_ms: Some(100), ..value("short", 2) };
     let object =
         Object::default().put(A, &Context::default(), value("long", 1)).put(B, &Context::default(), expiring);
@@ -131,9 +131,9 @@ fn an_expired_winner_does_not_let_an_older_value_through() {
     assert!(object.live_at(100), "a reader of siblings still has the other");
 }
 
-/// An expiry of the key is another matter: the earlier of both counts, and only that of the key is told.
+/// The key's own expiry is independent: the earlier of the two applies, but only the key's expiry is reported.
 #[test]
-fn a_hash_whose_fields_all_expire_ends_with_the_last() {
+fn hash_expires_with_its_last_field() {
     for (last_ms, expires_at_ms, ends_at_ms) in [
         (Some(50), None, Some(50)),
         (Some(50), Some(30), Some(30)),
@@ -155,9 +155,9 @@ fn a_hash_whose_fields_all_expire_ends_with_the_last() {
     }
 }
 
-/// Each ballot of transactions has an actor of its own, and so does each start of a node.
+/// Each transaction ballot and each node restart adds a new actor.
 #[test]
-fn what_a_key_weighs_beside_its_value_can_always_go() {
+fn obsolete_version_vector_entries_can_be_pruned() {
     let by = |birth, level| {
         let actor = Actor::of_transactions(1 << 63, birth);
         By { actor, timestamp: Hlc::from_wall(birth), now_ms: birth, level }
@@ -180,9 +180,9 @@ fn what_a_key_weighs_beside_its_value_can_always_go() {
     assert_eq!(Object::decode(lighter.encode()), Ok(lighter));
 }
 
-/// Births begin at a random number at each start, so old ones may be higher. They are not found again and again.
+/// Births start at a random number after each restart, so old births may be higher. The node must still reuse its new actor.
 #[test]
-fn a_node_goes_on_with_the_actor_that_it_trusts() {
+fn node_reuses_its_trusted_actor_despite_higher_old_births() {
     let old = Object::default().put(Actor { birth: 7, ..A }, &Context::default(), value("old", 1));
     let new = old.overwrite(Actor { birth: 3, ..A }, value("new", 2));
     assert_eq!(new.own_actor(A.incarnation, |actor| actor.birth < 7), Some(Actor { birth: 3, ..A }));
@@ -190,13 +190,13 @@ fn a_node_goes_on_with_the_actor_that_it_trusts() {
 }
 
 #[test]
-fn what_is_written_after_a_flush_goes_on_from_nothing_and_old_copies_bring_nothing_back() {
+fn write_after_flush_starts_empty_and_old_copies_resurrect_nothing() {
     let add = |object: &Object, by, timestamp| {
         let actor = By { actor: B, timestamp: Hlc(timestamp), now_ms: 0, level: LEVEL_NOTES };
         object.change(&Change::Increment { by }, actor).0.unwrap()
     };
     let first = add(&Object::default(), 3, 1);
-    // It was counted, written and counted again, and one holder has missed the end.
+    // The key is incremented, overwritten and incremented again. One replica misses the last increment.
     let missed = first.put(A, &first.context(), value("40", 2));
     let old = add(&missed, 2, 3);
     assert_eq!(shown(&old, 0).unwrap(), "42");
@@ -211,7 +211,7 @@ fn what_is_written_after_a_flush_goes_on_from_nothing_and_old_copies_bring_nothi
 }
 
 #[test]
-fn a_flush_leaves_what_was_written_later_beside_what_is_gone() {
+fn flush_removes_older_siblings_and_keeps_newer_ones() {
     let old = Object::default().put(A, &Context::default(), value("old", 3));
     let both = old.put(B, &Context::default(), value("new", 5));
     let left = |until| {

@@ -1,4 +1,4 @@
-//! Preference lists and fallbacks against their definition, written out naively.
+//! Tests preference lists and fallbacks against a naive implementation of their definition.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test that panics has failed, as it should")]
 
 use dynamo::preference::{MemberIndex, Zone, fallbacks, preference_lists};
@@ -21,7 +21,7 @@ fn no_zones(_: MemberIndex) -> Zone {
     None
 }
 
-/// One member after the other: of the zones with the fewest members in the list, the nearest new member.
+/// Builds the list one member at a time, taking the nearest new member from the zones with the fewest members in the list.
 fn naive(owners: &[MemberIndex], p: usize, n: usize, zone_of: &dyn Fn(MemberIndex) -> Zone) -> Vec<MemberIndex> {
     let mut walk: Vec<MemberIndex> = Vec::new();
     for step in 0..owners.len() {
@@ -44,25 +44,25 @@ fn naive(owners: &[MemberIndex], p: usize, n: usize, zone_of: &dyn Fn(MemberInde
 }
 
 #[test]
-fn the_ring_of_the_dynamo_paper() {
+fn lists_match_the_example_in_the_dynamo_paper() {
     // Nodes A…E clockwise. Key K lies between A and B, L between B and C: with n = 3, K is at B, C, D and L at C, D, E.
     let owners = members(&[0, 1, 2, 3, 4]);
     let [between_a_and_b, between_b_and_c] = [1, 2];
     assert_eq!(preference_list(&owners, between_a_and_b, 3, &no_zones), members(&[1, 2, 3]));
     assert_eq!(preference_list(&owners, between_b_and_c, 3, &no_zones), members(&[2, 3, 4]));
-    // When B does not answer, the next on K's walk stands in, then the one after it.
+    // If B is down, the fallbacks are the next members on K's walk, in order.
     assert!(fallbacks(&owners, 1, &members(&[1, 2, 3])).eq(members(&[4, 0])));
 }
 
 #[test]
-fn virtual_nodes_of_a_member_already_met_are_skipped() {
+fn further_partitions_of_a_listed_member_are_skipped() {
     let owners = members(&[0, 0, 1, 0, 1, 2]);
     assert_eq!(preference_list(&owners, 0, 3, &no_zones), members(&[0, 1, 2]));
     assert_eq!(preference_list(&owners, 5, 3, &no_zones), members(&[2, 0, 1]));
 }
 
 #[test]
-fn zones_are_met_once_before_any_is_met_twice() {
+fn every_zone_is_used_once_before_any_is_used_twice() {
     let owners = members(&[0, 1, 2, 3, 4, 5]);
     let pairs = |member: MemberIndex| Some(member.0 / 2);
     assert_eq!(preference_list(&owners, 0, 3, &pairs), members(&[0, 2, 4]));
@@ -74,7 +74,7 @@ fn zones_are_met_once_before_any_is_met_twice() {
 }
 
 #[test]
-fn a_zone_that_is_exhausted_asks_no_more() {
+fn exhausted_zone_does_not_limit_other_zones() {
     let owners = members(&[0, 1, 2, 3]);
     let lone = |member: MemberIndex| Some(u16::from(member.0 == 3));
     assert_eq!(preference_list(&owners, 0, 3, &lone), members(&[0, 1, 3]));
@@ -82,14 +82,14 @@ fn a_zone_that_is_exhausted_asks_no_more() {
 }
 
 #[test]
-fn nothing_comes_of_nothing() {
+fn empty_ring_or_zero_replicas_yield_empty_lists() {
     assert!(preference_lists(&[], 3, &no_zones).is_empty());
     assert!(preference_list(&members(&[0, 1]), 0, 0, &no_zones).is_empty());
     assert_eq!(fallbacks(&[], 7, &[]).count(), 0);
 }
 
 prop_compose! {
-    /// Owners of up to 64 partitions and a zone, or none, for each of twelve members.
+    /// Generates the owners of up to 64 partitions, and an optional zone for each of twelve members.
     fn rings()(
         owners in proptest::collection::vec(0_u16..12, 1..64),
         zones in proptest::collection::vec(proptest::option::weighted(0.8, 0_u16..5), 12),
@@ -100,7 +100,7 @@ prop_compose! {
 
 proptest! {
     #[test]
-    fn a_list_is_what_the_definition_says((owners, zones) in rings(), n in 0_usize..9) {
+    fn lists_match_the_naive_definition((owners, zones) in rings(), n in 0_usize..9) {
         let zone_of = |member: MemberIndex| zones[usize::from(member.0)];
         let all = preference_lists(&owners, n, &zone_of);
         for (p, list) in all.iter().enumerate() {
@@ -110,7 +110,7 @@ proptest! {
     }
 
     #[test]
-    fn a_longer_list_keeps_all_of_a_shorter_one((owners, zones) in rings(), n in 1_usize..8) {
+    fn longer_list_contains_all_members_of_shorter_one((owners, zones) in rings(), n in 1_usize..8) {
         let zone_of = |member: MemberIndex| zones[usize::from(member.0)];
         let (shorter, longer) =
             (preference_lists(&owners, n, &zone_of), preference_lists(&owners, n + 1, &zone_of));
@@ -120,7 +120,7 @@ proptest! {
     }
 
     #[test]
-    fn fallbacks_are_all_the_others_in_the_order_of_the_walk((owners, zones) in rings(), n in 1_usize..5) {
+    fn fallbacks_are_all_other_members_in_clockwise_order((owners, zones) in rings(), n in 1_usize..5) {
         let zone_of = |member: MemberIndex| zones[usize::from(member.0)];
         for (p, list) in preference_lists(&owners, n, &zone_of).iter().enumerate() {
             let fallbacks: Vec<MemberIndex> = fallbacks(&owners, p as u32, list).collect();

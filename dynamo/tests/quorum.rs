@@ -1,4 +1,4 @@
-//! Quorum counting: cases as text, and any run against trying all ways to count.
+//! Tests quorum counting with the cases in `quorum_cases.txt`, and with random runs against a brute-force model.
 
 use dynamo::preference::MemberIndex;
 use dynamo::quorum::{Outcome, Progress, ReadQuorum, WriteQuorum, holders_to_meet};
@@ -6,10 +6,10 @@ use dynamo::ring::Quorums;
 use proptest::prelude::*;
 use std::collections::BTreeSet;
 
-/// Whatever n, r and w are: lists of n keep them, numbers are possible, a read meets a write wherever it did at n, and
-/// a change of n by two that keeps the distances from a majority changes no list's quorums.
+/// For any n, r and w: a list of length n uses r and w, the quorums fit the list, and they overlap for every length if they do
+/// for n. Raising n by two, and r and w by one, changes the quorums of neither the old nor the new lists.
 #[test]
-fn quorums_of_lists_of_another_length() {
+fn quorums_scale_to_lists_of_other_lengths() {
     let triples = (1..=9u8).flat_map(|n| (1..=n).flat_map(move |r| (1..=n).map(move |w| (n, r, w))));
     for (n, r, w) in triples {
         let quorums = Quorums { n, r, w, sloppy: true };
@@ -30,7 +30,7 @@ fn quorums_of_lists_of_another_length() {
 
 type Lists = Vec<(Vec<MemberIndex>, usize)>;
 
-/// The quorum of the case that is being run.
+/// The quorum of the current case.
 enum Counting {
     Nothing,
     Write(WriteQuorum),
@@ -51,7 +51,7 @@ impl Counting {
         }
     }
 
-    /// Does what a line says and returns what is to be said.
+    /// Executes one line of a case, and returns the result as text.
     fn take(&mut self, line: &str) -> String {
         let words: Vec<&str> = line.split_whitespace().collect();
         let added = match (&mut *self, words.as_slice()) {
@@ -127,7 +127,7 @@ fn numbers(members: &[MemberIndex]) -> String {
 }
 
 #[test]
-fn a_write_that_falls_short_tells_of_the_list_that_lacks_most() {
+fn incomplete_write_reports_the_list_furthest_from_quorum() {
     let [a, b, c, d, e] = [0, 1, 2, 3, 4].map(MemberIndex);
     let mut quorum = WriteQuorum::new(&[(vec![a, b, c], 2), (vec![c, d, e], 2)], false);
     assert_eq!(quorum.furthest_behind(), (0, 2));
@@ -139,9 +139,9 @@ fn a_write_that_falls_short_tells_of_the_list_that_lacks_most() {
     assert_eq!(quorum.furthest_behind(), (1, 2));
 }
 
-/// Whoever meets that many holders meets one of each write that exists still, and fewer would not do.
+/// Any set of that many replicas has a copy of every write that still exists, and no smaller number guarantees this.
 #[test]
-fn as_many_holders_are_met_as_it_takes() {
+fn holders_to_meet_is_the_minimum_that_covers_every_write() {
     let subsets = |of: u32, size: u32| (0..1_u32 << of).filter(move |set| set.count_ones() == size);
     for holders in 1..=6_u32 {
         for (w, gone) in (1..=holders).flat_map(|w| (0..1 << holders).map(move |gone: u32| (w, gone))) {
@@ -158,7 +158,7 @@ fn as_many_holders_are_met_as_it_takes() {
 }
 
 #[test]
-fn the_cases_in_the_text() {
+fn cases_in_the_text_file_pass() {
     let mut counting = Counting::Nothing;
     let (mut cases, mut wrong, mut why) = (0, Vec::new(), "");
     for (at, line) in (1..).zip(include_str!("quorum_cases.txt").lines()) {
@@ -180,7 +180,7 @@ fn the_cases_in_the_text() {
     assert!(cases >= 25, "only {cases} cases were found");
 }
 
-/// Few members, so that lists overlap and fallbacks are members, too.
+/// Few members, so that lists overlap and fallbacks are often list members too.
 fn any_member() -> impl Strategy<Value = MemberIndex> + Clone {
     (0u16..8).prop_map(MemberIndex)
 }
@@ -205,7 +205,7 @@ fn feed(quorum: &mut WriteQuorum, results: &[(MemberIndex, Outcome)]) -> Progres
     quorum.progress()
 }
 
-/// The facts, as sets.
+/// The results of a write, as sets.
 struct Facts {
     stored: BTreeSet<MemberIndex>,
     failed: BTreeSet<MemberIndex>,
@@ -231,8 +231,8 @@ impl Facts {
         }
     }
 
-    /// The most copies any way of counting finds: every member without a copy of its own takes each of its fallbacks
-    /// in turn, or none.
+    /// Returns the maximum number of copies by brute force: every member without its own copy tries each of its fallbacks, or
+    /// none.
     fn most(&self, list: &BTreeSet<MemberIndex>, own: &BTreeSet<MemberIndex>) -> usize {
         let without: Vec<MemberIndex> = list.difference(own).copied().collect();
         list.intersection(own).count() + self.most_hints(list, &without, &mut BTreeSet::new())
@@ -255,7 +255,7 @@ impl Facts {
         most
     }
 
-    /// What counts: hints only if too few members have neither failed nor needed one.
+    /// Counts the copies. Hints count only if too few members have neither failed nor needed a hint.
     fn counted(&self, list: &BTreeSet<MemberIndex>, own: &BTreeSet<MemberIndex>, need: usize) -> usize {
         let is_hinted = |member: &MemberIndex| self.targets.contains(member);
         let is_away = |member: &MemberIndex| self.failed.contains(member) || is_hinted(member);
@@ -291,7 +291,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(5000))]
 
     #[test]
-    fn a_write_stands_where_trying_all_ways_to_count_says(
+    fn write_progress_matches_brute_force_model(
         lists in any_lists(), sloppy in any::<bool>(), results in prop::collection::vec(result(), 0..14)
     ) {
         let mut quorum = WriteQuorum::new(&lists, sloppy);
@@ -315,7 +315,7 @@ proptest! {
     }
 
     #[test]
-    fn new_lists_count_as_if_they_had_been_there_from_the_start(
+    fn replacing_lists_is_equivalent_to_starting_with_them(
         old in any_lists(), new in any_lists(), results in prop::collection::vec(result(), 0..10), at in 0usize..10
     ) {
         let (before, after) = results.split_at(at.min(results.len()));
@@ -327,9 +327,9 @@ proptest! {
         prop_assert_eq!(changed, fresh);
     }
 
-    /// The promise: acknowledged means durable at that many distinct nodes of every list or for it.
+    /// The durability guarantee: for every list, an acknowledged write is on w distinct nodes, as a copy or a hint.
     #[test]
-    fn what_is_done_is_on_enough_disks(lists in any_lists(), results in prop::collection::vec(result(), 0..14)) {
+    fn acknowledged_write_is_on_enough_distinct_disks(lists in any_lists(), results in prop::collection::vec(result(), 0..14)) {
         let mut quorum = WriteQuorum::new(&lists, true);
         let done = feed(&mut quorum, &results) == Progress::Done;
         let facts = Facts::of(&results, true);
@@ -354,7 +354,7 @@ proptest! {
     }
 
     #[test]
-    fn a_read_stands_where_its_sets_say(
+    fn read_progress_matches_set_model(
         list in prop::collection::vec(any_member(), 0..5), r in 0usize..5,
         results in prop::collection::vec((any_member(), any::<bool>()), 0..10)
     ) {

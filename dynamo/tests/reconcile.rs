@@ -1,4 +1,4 @@
-//! Reconciliation, against sets compared item by item.
+//! Tests the anti-entropy checksums against an item-by-item comparison of sets.
 
 #![allow(clippy::unwrap_used, reason = "tests may panic, in functions that tests share too")]
 
@@ -10,7 +10,7 @@ use proptest::prelude::*;
 use std::collections::BTreeMap;
 
 proptest! {
-    /// However items come and go, the sums tell whether two sets are the same, leaf by leaf.
+    /// After any inserts and removals, the sums of a leaf are equal exactly if both sets have the same items in it.
     #[test]
     fn sums_differ_exactly_where_sets_do(
         changes in prop::collection::vec((0u64..40, prop::option::of(0u8..3), any::<bool>()), 0..80)
@@ -53,7 +53,7 @@ fn leaves_cover_all_tokens_once() {
 }
 
 #[test]
-fn a_newcomer_that_is_being_filled_is_not_compared() {
+fn filling_replica_is_excluded_from_anti_entropy() {
     let list = |members: [u16; 3]| members.map(MemberIndex).to_vec();
     let placement = |phase| Placement {
         preference: list([0, 1, 2]),

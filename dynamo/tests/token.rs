@@ -1,4 +1,4 @@
-//! Tokens against published vectors and against the definitions, written out naively.
+//! Tests tokens against published test vectors and naive implementations of the definitions.
 
 use dynamo::token::{
     HashKey, PartitionCount, PartitionCountError, SLOTS, Token, first_token, last_token, partition, slot,
@@ -92,8 +92,8 @@ fn reference_key() -> HashKey {
 }
 
 #[test]
-fn slots_are_those_that_redis_publishes() {
-    // The check value of the Redis Cluster specification, and slots that its CLUSTER KEYSLOT examples show.
+fn slots_match_published_redis_values() {
+    // The check value from the Redis Cluster specification, and the slots from the CLUSTER KEYSLOT examples.
     assert_eq!(slot(b"123456789"), 0x31C3);
     assert_eq!(slot(b"foo"), 12182);
     assert_eq!(slot(b"somekey"), 11058);
@@ -103,7 +103,7 @@ fn slots_are_those_that_redis_publishes() {
 }
 
 #[test]
-fn hash_tags_are_those_of_the_redis_specification() {
+fn hash_tags_follow_the_redis_specification() {
     assert_eq!(slot(b"{user1000}.following"), slot(b"{user1000}.followers"));
     assert_eq!(slot(b"{user1000}.following"), slot(b"user1000"));
     assert_eq!(slot(b"foo{}{bar}"), crc16(b"foo{}{bar}") % SLOTS, "an empty tag does not count");
@@ -126,7 +126,7 @@ fn the_low_bits_of_a_token_are_siphash_1_3() {
 }
 
 #[test]
-fn keys_with_one_tag_share_a_slot_and_are_spread_in_it() {
+fn keys_with_same_tag_share_a_slot_but_not_a_token() {
     let [a, b] = [b"{user}.a", b"{user}.b"].map(|key| Token::of(&reference_key(), key));
     assert_eq!(a.slot(), b.slot());
     assert_ne!(a, b);
@@ -167,7 +167,7 @@ proptest! {
     }
 
     #[test]
-    fn a_tag_decides_alone(
+    fn slot_depends_only_on_the_hash_tag(
         before in "[a-z]{0,8}", tag in "[a-z{]{1,8}", after in "[a-z{}]{0,8}"
     ) {
         prop_assert_eq!(slot(format!("{before}{{{tag}}}{after}").as_bytes()), slot(tag.as_bytes()));

@@ -1,4 +1,4 @@
-//! Changes that users make, measured in replicas; the minimum against an exact oracle; changes broken off half way.
+//! Replica moves in typical scale operations and in interrupted rebalances, and their lower bound compared to an exact oracle.
 
 use super::cluster::{Cluster, Random};
 use super::oracle;
@@ -32,7 +32,7 @@ fn scale(cluster: &mut Cluster, to: usize, zones: u16) {
 }
 
 #[test]
-fn scaling_moves_the_least_replicas() {
+fn scaling_moves_nearly_the_minimum_number_of_replicas() {
     for (from, to) in CHANGES {
         for zones in [0, 3] {
             let mut cluster = Cluster::new(1024, 3);
@@ -51,7 +51,7 @@ fn scaling_moves_the_least_replicas() {
 }
 
 #[test]
-fn scaling_to_and_fro_stays_cheap() {
+fn repeated_scaling_out_and_in_stays_near_minimum_moves() {
     for zones in [0, 3] {
         let mut cluster = Cluster::new(1024, 3);
         scale(&mut cluster, 3, zones);
@@ -65,7 +65,7 @@ fn scaling_to_and_fro_stays_cheap() {
 }
 
 #[test]
-fn the_minimum_of_replica_moves_is_the_least_there_is() {
+fn lower_bound_on_replica_moves_is_valid_and_nearly_always_tight() {
     let mut exact = 0;
     for seed in 0..60 {
         let mut random = Random(seed);
@@ -94,7 +94,7 @@ fn the_minimum_of_replica_moves_is_the_least_there_is() {
     assert!(exact >= 57, "the bound was reached in {exact} of 60 cases only");
 }
 
-/// A rebalance of which some partitions have their new list and the others still the old one.
+/// Simulates a half-finished rebalance: each partition has either its old or its new list.
 fn half_way(old: &[Vec<MemberIndex>], new: &[Vec<MemberIndex>], random: &mut Random) -> Vec<Vec<MemberIndex>> {
     let pick = |(old, new): (&Vec<MemberIndex>, &Vec<MemberIndex>)| {
         if random.below(2) == 0 { old.clone() } else { new.clone() }
@@ -103,7 +103,7 @@ fn half_way(old: &[Vec<MemberIndex>], new: &[Vec<MemberIndex>], random: &mut Ran
 }
 
 #[test]
-fn a_change_of_mind_half_way_is_claimed_from_where_things_are() {
+fn claim_after_interrupted_rebalance_reuses_current_lists() {
     for (seed, (from, to)) in [(3, 5), (5, 3), (4, 8), (10, 7), (6, 5), (7, 8)].into_iter().enumerate() {
         let mut random = Random(seed as u64);
         let mut cluster = Cluster::of(from, 1024, 3);

@@ -1,4 +1,4 @@
-//! A cluster whose members come and go; every claim on the way is checked for all that is always promised.
+//! A model cluster whose members join and leave. Every claim is checked against the guarantees that always hold.
 
 use super::oracle;
 use dynamo::claim::{Candidate, Claim, claim};
@@ -15,11 +15,11 @@ pub struct Cluster {
     next: u16,
 }
 
-/// One change, measured.
+/// The measurements of one change.
 #[derive(Debug)]
 pub struct Step {
     pub claim: Claim,
-    /// Replica moves from the lists before to the lists after; zero for a new ring.
+    /// Number of replica moves from the old lists to the new ones; zero for a new ring.
     pub replicas: usize,
     pub replicas_min: usize,
     /// Number of lists that each member is in.
@@ -51,7 +51,7 @@ impl Cluster {
         cluster
     }
 
-    /// A new ring of `size` members in `zones` zones in turns.
+    /// A new ring of `size` members, assigned round-robin to `zones` zones.
     pub fn zoned(size: usize, zones: u16, q: u32, n: usize) -> Self {
         let mut cluster = Self::new(q, n);
         cluster.join_zones(size, zones);
@@ -63,7 +63,7 @@ impl Cluster {
         (0..count).for_each(|_| self.join_as(1, None));
     }
 
-    /// Each into the zone with the fewest members.
+    /// Adds `count` members, each to the zone with the fewest members.
     pub fn join_zones(&mut self, count: usize, zones: u16) {
         for _ in 0..count {
             let size = |zone: &u16| self.members.iter().filter(|member| member.zone == Some(*zone)).count();
@@ -79,7 +79,7 @@ impl Cluster {
         self.zones.insert(index, zone);
     }
 
-    /// The last to come go first, as in a `StatefulSet`.
+    /// Removes the `count` newest members, as a `StatefulSet` does.
     pub fn leave(&mut self, count: usize) {
         self.members.truncate(self.members.len() - count);
     }
@@ -92,7 +92,7 @@ impl Cluster {
         preference_lists(owners, self.n, &|index| self.zones[&index])
     }
 
-    /// Claims, checks, and takes over the new owners.
+    /// Runs the claim, checks the result, and adopts the new owners.
     pub fn step(&mut self) -> Step {
         let old: Option<Vec<MemberIndex>> = self.owners.iter().copied().collect();
         let is_new = old.is_none();
@@ -110,8 +110,8 @@ impl Cluster {
         Step { claim, replicas, replicas_min, loads }
     }
 
-    /// Balance is as good as whole partitions allow, movement is what the oracle says is the least, and partitions
-    /// only move from those that have too many to those that have too few.
+    /// Checks that the balance is as good as whole partitions allow, that movement equals the oracle's minimum, and that
+    /// partitions move only from members above quota to members below quota.
     fn check_owners(&self, claim: &Claim) {
         assert_eq!(claim.owners.len(), self.owners.len());
         let owned = |index: MemberIndex| claim.owners.iter().filter(|&&owner| owner == index).count();
@@ -140,8 +140,8 @@ impl Cluster {
         }
     }
 
-    /// Every list names distinct wanted members, n of them if there are as many that own anything, over as many
-    /// zones as it can; violations are those lists that are not simply the next n owners.
+    /// Checks that every list has n distinct desired members (or all owners, if there are fewer) in as many zones as possible,
+    /// and that the spacing violations are exactly the lists that are not the next n owners.
     fn check_lists(&self, claim: &Claim) {
         let owners: std::collections::BTreeSet<MemberIndex> = claim.owners.iter().copied().collect();
         assert!(owners.iter().all(|owner| self.members.iter().any(|member| member.index == *owner)));
@@ -164,7 +164,7 @@ impl Cluster {
     }
 }
 
-/// Lists that name the owners alone, where there are any.
+/// Returns lists that contain only the owner, and empty lists for unowned partitions.
 pub fn heads(owners: &[Option<MemberIndex>]) -> Vec<Vec<MemberIndex>> {
     owners.iter().map(|owner| owner.iter().copied().collect()).collect()
 }

@@ -1,4 +1,4 @@
-//! The claim against its promises: balance, movement, spacing, and that nothing but the input decides.
+//! Tests the guarantees of the claim algorithm: balance, movement, spacing and determinism.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test that panics has failed, as it should")]
 
 mod changes;

@@ -1,10 +1,10 @@
-//! Oracles: the same quantities as the claim's, computed another way, slowly and without cleverness.
+//! Oracles: slow, simple and independent computations of the quantities that the claim computes.
 
 use dynamo::claim::Candidate;
 use dynamo::preference::{MemberIndex, Zone};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// For each partition the members that are in its wanted list and not in its current one.
+/// Counts, over all partitions, the members that are in the desired list but not in the current one.
 pub fn replica_moves(current: &[Vec<MemberIndex>], wanted: &[Vec<MemberIndex>]) -> usize {
     let added = |(current, wanted): (&Vec<MemberIndex>, &Vec<MemberIndex>)| {
         wanted.iter().filter(|member| !current.contains(member)).count()
@@ -12,7 +12,7 @@ pub fn replica_moves(current: &[Vec<MemberIndex>], wanted: &[Vec<MemberIndex>]) 
     current.iter().zip(wanted).map(added).sum()
 }
 
-/// Members by zone; one of unknown zone is alone.
+/// Groups members by zone. A member with an unknown zone forms its own group.
 pub fn zones_of(members: &[Candidate]) -> Vec<Vec<usize>> {
     let mut known: BTreeMap<Zone, Vec<usize>> = BTreeMap::new();
     let mut zones = Vec::new();
@@ -26,8 +26,9 @@ pub fn zones_of(members: &[Candidate]) -> Vec<Vec<usize>> {
     zones
 }
 
-/// Fewest and most members that a list of n can take from each zone: hand out places one by one to the zones that
-/// have the fewest so far and still a member left; those that could get the last ones may or may not.
+/// Returns the minimum and maximum number of members that a list of n can take from each zone. Positions go round-robin to the
+/// zones that have the fewest so far and still have members. In an incomplete last round, each candidate zone may or may not get
+/// one.
 fn places(n: usize, zones: &[Vec<usize>]) -> Vec<(usize, usize)> {
     let mut given = vec![0; zones.len()];
     let mut left = n.min(zones.iter().map(Vec::len).sum());
@@ -46,8 +47,8 @@ fn places(n: usize, zones: &[Vec<usize>]) -> Vec<(usize, usize)> {
     given.into_iter().map(|given| (given, given)).collect()
 }
 
-/// Fair share of owned partitions of each member: replicas in proportion to weight by bisection for the level at
-/// which they sum up, first over zones and then in each; divided by n.
+/// Returns each member's fair share of owned partitions. Distributes the replicas in proportion to weight by bisection, first
+/// among the zones and then within each zone, and divides by n.
 pub fn fair_shares(q: usize, n: usize, members: &[Candidate]) -> Vec<f64> {
     let zones = zones_of(members);
     let n_lists = n.min(members.len());
@@ -69,7 +70,7 @@ pub fn fair_shares(q: usize, n: usize, members: &[Candidate]) -> Vec<f64> {
     shares
 }
 
-/// Shares λ·weight within (min, max) that sum up to `total`.
+/// Returns shares λ·weight, clamped to (min, max), that add up to `total`.
 fn level(total: f64, items: &[(f64, f64, f64)]) -> Vec<f64> {
     let at = |level: f64| items.iter().map(move |&(weight, min, max)| (level * weight).clamp(min, max));
     let (mut low, mut high) = (0.0, 1e9);
@@ -80,14 +81,14 @@ fn level(total: f64, items: &[(f64, f64, f64)]) -> Vec<f64> {
     at(high).collect()
 }
 
-/// Rounds a share down and up, whole numbers that bisection missed by a hair included.
+/// Rounds a share down and up. A value within the bisection's error of an integer counts as that integer.
 fn roundings(share: f64) -> (usize, usize) {
     let near = share.round();
     if (share - near).abs() < 1e-6 { (near as usize, near as usize) } else { (share as usize, share as usize + 1) }
 }
 
-/// The least Σ max(0, quota − have) over all quotas that round every member's and every zone's share down or up:
-/// a table over zones, in each zone a table over members, of the least cost for each total.
+/// Returns the minimum of Σ max(0, quota − have) over all quotas that round every member's and every zone's share down or up.
+/// Uses dynamic programming over the zones, and over the members of each zone, to find the minimum cost of each total.
 pub fn least_moved(q: usize, n: usize, members: &[Candidate], have: &[usize]) -> usize {
     let shares = fair_shares(q, n, members);
     let mut ring: BTreeMap<usize, usize> = BTreeMap::from([(0, 0)]);
@@ -115,8 +116,8 @@ fn add(table: &BTreeMap<usize, usize>, choices: impl Iterator<Item = (usize, usi
     sums
 }
 
-/// The exact least number of additions to lists of members without zones, such that every list has n distinct
-/// members and every member between its `bounds` of lists: successive cheapest paths through a flow network.
+/// Returns the exact minimum number of replica moves, without zones, such that every list has n distinct members and every
+/// member's load is within its `bounds`. Solves a minimum-cost flow problem by successive shortest paths.
 pub fn least_additions(
     lists: &[Vec<MemberIndex>],
     members: &[Candidate],
@@ -135,7 +136,7 @@ pub fn least_additions(
     let mut least = 0;
     for (at, &(min, max)) in bounds.iter().enumerate() {
         least += min;
-        // What a member must hold goes to the sink at a price that nothing else can beat.
+        // A large negative cost forces each member's minimum load to be met.
         flow.edge(q + at, sink, min, -1_000_000);
         flow.edge(q + at, spare, max - min, 0);
     }
@@ -145,7 +146,7 @@ pub fn least_additions(
     usize::try_from(cost + 1_000_000 * least as i64).expect("someone holds less than it must")
 }
 
-/// Edges in pairs, each with its reverse: (to, room, cost).
+/// A flow network. Each edge is (to, capacity, cost), and is stored next to its reverse edge.
 struct Flow {
     edges: Vec<(usize, usize, i64)>,
     out: Vec<Vec<usize>>,
@@ -163,7 +164,7 @@ impl Flow {
         }
     }
 
-    /// Bellman and Ford, again and again. Returns the greatest flow and its least cost.
+    /// Runs Bellman-Ford repeatedly. Returns the maximum flow and its minimum cost.
     fn cheapest(&mut self, source: usize, sink: usize) -> (usize, i64) {
         let (mut amount, mut total) = (0, 0);
         loop {

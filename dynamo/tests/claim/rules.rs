@@ -6,7 +6,7 @@ use dynamo::preference::MemberIndex;
 
 #[test]
 fn consecutive_keys_have_overlapping_lists() {
-    // n = 3 on a ring of five: wherever K's list is X, Y, Z, the next partition's is Y, Z and one more.
+    // With n = 3 and five members, if a partition's list is X, Y, Z, then the next partition's list starts with Y, Z.
     let cluster = Cluster::of(5, 16, 3);
     let owners: Vec<MemberIndex> = cluster.owners.iter().copied().flatten().collect();
     let lists = cluster.lists(&owners);
@@ -14,7 +14,7 @@ fn consecutive_keys_have_overlapping_lists() {
 }
 
 #[test]
-fn a_new_ring_has_clean_spacing() {
+fn new_ring_has_no_spacing_violations() {
     for n in 1..=5 {
         for size in n + 1..=n + 12 {
             for q in [64, 1024] {
@@ -27,7 +27,7 @@ fn a_new_ring_has_clean_spacing() {
 }
 
 #[test]
-fn as_many_members_as_replicas_hold_everything() {
+fn every_member_stores_all_partitions_with_at_most_n_members() {
     for size in 1..=3 {
         let mut cluster = Cluster::new(64, 3);
         cluster.join(size);
@@ -36,7 +36,7 @@ fn as_many_members_as_replicas_hold_everything() {
 }
 
 #[test]
-fn more_members_than_partitions_leave_some_without() {
+fn some_members_own_nothing_if_they_outnumber_partitions() {
     let mut cluster = Cluster::new(16, 3);
     cluster.join(20);
     let step = cluster.step();
@@ -45,7 +45,7 @@ fn more_members_than_partitions_leave_some_without() {
 }
 
 #[test]
-fn weight_scales_what_a_member_owns_and_holds() {
+fn replica_load_is_proportional_to_weight() {
     let mut cluster = Cluster::new(1024, 3);
     [1, 1, 1, 1, 1, 1, 2, 2, 4].into_iter().for_each(|weight| cluster.join_as(weight, None));
     let step = cluster.step();
@@ -54,15 +54,15 @@ fn weight_scales_what_a_member_owns_and_holds() {
         let fair = 3.0 * 1024.0 * f64::from(member.weight) / 14.0;
         assert!((*load as f64 - fair).abs() <= 3.0, "{member:?} holds {load}, fair were {fair}");
     }
-    // More weight moves just the difference.
+    // Raising a weight moves only the difference.
     cluster.members[0].weight = 2;
     let step = cluster.step();
     assert!((62..=64).contains(&step.claim.moved), "2/15 − 1/14 of 1024 is 63.4: {}", step.claim.moved);
 }
 
 #[test]
-fn nobody_owns_more_than_it_can_hold() {
-    // In proportion the heavy one would own half the ring; but no list names it twice.
+fn heavy_member_is_capped_at_one_replica_per_partition() {
+    // By weight, the heavy member would own half the ring, but it cannot appear twice in a list.
     let mut cluster = Cluster::new(1024, 3);
     [1, 1, 1, 3].into_iter().for_each(|weight| cluster.join_as(weight, None));
     let step = cluster.step();
@@ -80,7 +80,7 @@ fn one_member_may_own_half_of_a_ring_with_two_replicas() {
 }
 
 #[test]
-fn replicas_are_in_different_zones_and_even_in_each() {
+fn replicas_are_in_distinct_zones_and_balanced_within_each() {
     for size in [3, 4, 5, 6, 9, 10] {
         let mut cluster = Cluster::new(1024, 3);
         cluster.join_zones(size, 3);
@@ -95,7 +95,7 @@ fn replicas_are_in_different_zones_and_even_in_each() {
 
 /// The bound that docs/scale.md states, for zones of any sizes.
 #[test]
-fn in_zones_of_any_sizes_everyone_holds_its_share_give_or_take_n_partitions() {
+fn load_is_within_n_partitions_of_fair_share_for_uneven_zones() {
     for sizes in
         [&[2, 2, 1][..], &[5, 1, 1], &[3, 2, 1, 1], &[4, 4, 1, 1], &[6, 2], &[3, 3, 2, 2, 1], &[1, 1, 1, 1, 7]]
     {
@@ -127,7 +127,7 @@ fn two_zones_have_at_least_one_replica_each() {
 }
 
 #[test]
-fn the_same_input_gives_the_same_claim() {
+fn claim_is_deterministic() {
     let run = || {
         let mut cluster = Cluster::zoned(5, 3, 256, 3);
         cluster.join_zones(2, 3);

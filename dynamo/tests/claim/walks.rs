@@ -1,11 +1,11 @@
-//! Sweeps over sizes, long walks of joins and leaves, and rings that no claim would have made.
+//! Sweeps over cluster sizes, long random walks of joins and leaves, and arbitrary initial assignments.
 
 use super::cluster::{Cluster, Random, Step, heads};
 use dynamo::claim::{Candidate, claim};
 use dynamo::preference::MemberIndex;
 use proptest::prelude::*;
 
-/// What holds for members alike and without zones, besides what every step is checked for.
+/// Checks the additional guarantees for members with equal weights and no zones.
 fn check_plain(cluster: &Cluster, before: &Cluster, step: &Step, was_clean: bool) {
     let left: Vec<MemberIndex> = before
         .members
@@ -41,7 +41,7 @@ fn change(cluster: &mut Cluster, was_clean: &mut bool, change: impl FnOnce(&mut 
 }
 
 #[test]
-fn from_every_size_members_join_and_leave() {
+fn joins_and_leaves_move_minimally_at_every_size() {
     for size in 1..=40 {
         for (q, n) in [(64, 1 + size % 5), ([256, 1024][size % 2], 1 + (size + 2) % 5), (1024, 3)] {
             let mut cluster = Cluster::of(size, q, n);
@@ -56,7 +56,7 @@ fn from_every_size_members_join_and_leave() {
 }
 
 #[test]
-fn the_largest_ring_of_the_sweep() {
+fn joins_and_leaves_move_minimally_with_4096_partitions() {
     for size in [3, 7, 40, 100] {
         let mut cluster = Cluster::of(size, 4096, 3);
         let mut clean = size > 3;
@@ -89,7 +89,7 @@ fn walks_between_5_and_20_members_never_break_the_spacing() {
 }
 
 #[test]
-fn walks_up_to_100_members() {
+fn walks_up_to_100_members_move_minimally() {
     for (seed, q, n) in [(1, 64, 2), (2, 256, 3), (3, 1024, 3), (4, 1024, 5), (5, 4096, 1), (6, 256, 4)] {
         let mut random = Random(seed);
         let mut cluster = Cluster::of(n, q, n);
@@ -110,7 +110,7 @@ fn walks_up_to_100_members() {
 }
 
 #[test]
-fn walks_with_zones() {
+fn walks_with_zones_stay_near_minimum_moves() {
     for (seed, zones) in [(1, 3), (2, 3), (3, 2), (4, 5)] {
         let mut random = Random(seed);
         let mut cluster = Cluster::zoned(3, zones, 1024, 3);
@@ -128,7 +128,7 @@ fn walks_with_zones() {
     }
 }
 
-/// Any assignment: of each partition an owner out of twelve, or none.
+/// Generates an arbitrary assignment: each partition has one of twelve owners, or none.
 fn any_owners() -> impl Strategy<Value = Vec<Option<MemberIndex>>> {
     (4_u32..=8).prop_flat_map(|bits| {
         let owner = proptest::option::weighted(0.9, (0_u16..12).prop_map(MemberIndex));
@@ -136,7 +136,7 @@ fn any_owners() -> impl Strategy<Value = Vec<Option<MemberIndex>>> {
     })
 }
 
-/// Some of twenty members, with weights and zones.
+/// Generates a subset of twenty members, with weights and zones.
 fn any_members() -> impl Strategy<Value = Vec<Candidate>> {
     let member = (1_u32..4, proptest::option::weighted(0.7, 0_u16..4));
     (proptest::collection::vec(member, 20), proptest::sample::subsequence((0_u16..20).collect::<Vec<_>>(), 1..=20))
@@ -153,7 +153,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 48, ..ProptestConfig::default() })]
 
     #[test]
-    fn any_assignment_is_mended(owners in any_owners(), members in any_members(), n in 1_usize..=5) {
+    fn claim_balances_an_arbitrary_assignment(owners in any_owners(), members in any_members(), n in 1_usize..=5) {
         let mut cluster = Cluster::new(owners.len() as u32, n);
         cluster.owners = owners;
         cluster.zones = (0..20).map(|index| (MemberIndex(index), None)).collect();

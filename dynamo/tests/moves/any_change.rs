@@ -1,5 +1,6 @@
-//! Wishes that change at any moment, nodes that follow in any order or not at all, and two models of what that may do
-//! to clients: which members have acknowledged writes, and which may still serve by outdated documents.
+//! The desired ring changes at any time, and nodes install documents in any order or not at all. Two models check the effect on
+//! clients: one tracks which members have all acknowledged writes, and the other which members may still serve from outdated
+//! documents.
 
 use super::nodes::{Nodes, desired, holders, incarnation, says_what_changed, settle};
 use dynamo::moves::{self, DesiredRing, Step};
@@ -12,7 +13,7 @@ use uuid::Uuid;
 
 const MEMBERS: u32 = 6;
 
-/// Who has everything of a partition that was ever acknowledged.
+/// Pairs (partition, member) for which the member has every acknowledged write.
 type Complete = BTreeSet<(u32, MemberIndex)>;
 
 fn assert_reads_are_safe(ring: &Ring, complete: &Complete) {
@@ -27,7 +28,7 @@ fn assert_reads_are_safe(ring: &Ring, complete: &Complete) {
     }
 }
 
-/// What the node has reported for the moves of this document.
+/// Adds to `complete` the moves of this document that the node has reported as synced.
 fn note_complete(ring: &Ring, nodes: &Nodes, incarnation: Uuid, complete: &mut Complete) {
     let Some(me) = ring.member_by_incarnation(incarnation).map(|member| member.index) else { return };
     let Some(synced) = nodes.synced.get(&incarnation) else { return };
@@ -38,7 +39,7 @@ fn note_complete(ring: &Ring, nodes: &Nodes, incarnation: Uuid, complete: &mut C
     }
 }
 
-/// All that was ever published of each partition: the lists, and the quorums by which they were served.
+/// Every placement ever published, with its quorums, by partition and placement epoch.
 type Published = BTreeMap<(u32, u64), (Placement, Quorums)>;
 
 fn note_published(ring: &Ring, published: &mut Published) {
@@ -55,8 +56,8 @@ fn names_list(placement: &Placement, list: &[MemberIndex]) -> bool {
     lists(placement).any(|other| same_set(other, list))
 }
 
-/// Where enough members serve by an older document for a read or a write to succeed among them, that read has to meet
-/// the writes of today, and reads of today that write.
+/// If enough members still use an older document to form a quorum, checks that their reads see current writes, and that current
+/// reads see their writes.
 fn assert_stale_requests_are_safe(ring: &Ring, nodes: &Nodes, published: &Published) {
     for ((partition, placement_epoch), (old, quorums)) in published {
         let new = &ring.partitions[*partition as usize];
@@ -73,7 +74,7 @@ fn assert_stale_requests_are_safe(ring: &Ring, nodes: &Nodes, published: &Publis
     }
 }
 
-/// A history: desired rings and sets of nodes, and turns that choose among them. There are few of both, so that they recur.
+/// A scenario: desired rings, sets of nodes, and turns that select among them. There are few rings and sets, so that they recur.
 #[derive(Clone, Debug)]
 struct Story {
     rings: Vec<(u32, bool)>,
@@ -81,8 +82,8 @@ struct Story {
     turns: Vec<Turn>,
 }
 
-/// What happens between two documents: the desired ring, the nodes that receive the current document and complete its
-/// moves, and those that answer the operator.
+/// One turn between two documents. It selects the desired ring, the nodes that install the current document and complete its
+/// moves, and the nodes that respond to the operator.
 #[derive(Clone, Debug)]
 struct Turn {
     desired: usize,
@@ -103,7 +104,7 @@ fn story() -> impl Strategy<Value = Story> {
 
 fn ring_of(size: u32, raised: bool) -> DesiredRing {
     let n = if raised && size >= 5 { 5 } else { 3 };
-    // Plain reads ask all holders. Transactions do not.
+    // Plain reads query all replicas here, but transactions still use a majority.
     let quorums = Quorums { n, r: n, w: n / 2 + 1, sloppy: true };
     DesiredRing { quorums, partitions: PartitionCount::new(16).unwrap(), ..desired(0..size) }
 }
@@ -111,8 +112,8 @@ fn ring_of(size: u32, raised: bool) -> DesiredRing {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
 
-    /// Lists serve reads only after they were filled, nodes with an older document find what is written by a newer one,
-    /// documents survive their text form, and once the desired ring stays and all nodes follow, it is reached.
+    /// Lists serve reads only after they are filled, nodes with an older document see the writes made under a newer one, and
+    /// documents round-trip through JSON. Once the desired ring stops changing and all nodes keep up, the ring converges to it.
     #[test]
     fn any_change_at_any_moment_is_safe_and_settles(story in story()) {
         let mut wanted = ring_of(3, false);
@@ -142,7 +143,7 @@ proptest! {
             let step = moves::advance(&ring, &wanted, &reports).unwrap();
             if let Step::Publish(next, _) = step {
                 prop_assert_eq!(&from_json(to_json(&next).as_bytes()).unwrap(), next.as_ref());
-                // A member in neither list gets no writes any more: what it has is no longer complete.
+                // A member in neither list stops receiving writes, so its copy is no longer complete.
                 complete.retain(|(partition, member)| next.partitions[*partition as usize].names(*member));
                 assert_reads_are_safe(&next, &complete);
                 says_what_changed(&ring, &next);

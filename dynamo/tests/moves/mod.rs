@@ -1,5 +1,4 @@
-//! The moves as a whole: a cluster of simulated nodes that report in any order, and a desired ring that changes at any
-//! moment.
+//! Tests whole rebalances, with simulated nodes that report in any order and a desired ring that changes at any time.
 #![allow(clippy::unwrap_used, reason = "tests may panic, in functions that tests share too")]
 
 mod any_change;

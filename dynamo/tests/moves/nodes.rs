@@ -1,4 +1,4 @@
-//! Pretended nodes that report in any order, and documents made by asking them.
+//! Simulated nodes that report in any order, and helpers that advance a ring from their reports.
 
 use dynamo::moves::{self, DesiredRing, Report, Reports, Step, Wanted};
 use dynamo::preference::MemberIndex;
@@ -45,8 +45,8 @@ impl Nodes {
         self.installed.insert(incarnation, ring.clone());
     }
 
-    /// The node completes every move that the ring it has installed wants of it, as far as enough holders have heard of
-    /// the move to be copied from.
+    /// Completes every move that the node's installed ring assigns to it, provided that enough source replicas have installed
+    /// that move.
     pub fn sync(&mut self, incarnation: Uuid) {
         let Some(ring) = self.installed.get(&incarnation) else { return };
         let Some(me) = ring.member_by_incarnation(incarnation).map(|member| member.index) else { return };
@@ -65,7 +65,7 @@ impl Nodes {
         self.synced.entry(incarnation).or_default().extend(synced);
     }
 
-    /// How many of these members serve the partition by lists that are what they are since this epoch.
+    /// Counts the members whose installed ring has this placement epoch for the partition.
     pub fn at(&self, ring: &Ring, members: &[MemberIndex], partition: u32, placement_epoch: u64) -> usize {
         let serves = |index: &&MemberIndex| {
             let installed = ring.member(**index).and_then(|member| self.installed.get(&member.incarnation));
@@ -98,14 +98,14 @@ impl Nodes {
     }
 }
 
-/// The first document towards a desired ring, and nodes that follow the one before.
+/// Returns the first document towards a desired ring, and nodes that have installed the previous document.
 pub fn named(ring: &Ring, desired: &DesiredRing) -> (Ring, Nodes) {
     let mut nodes = Nodes::default();
     nodes.everyone_follows(ring);
     (published(nodes.advance(ring, desired)), nodes)
 }
 
-/// The documents until moves have begun: one that names the members, one that starts to move.
+/// Advances by two documents: the first adds the members, and the second starts the moves.
 pub fn begun(ring: &Ring, desired: &DesiredRing) -> (Ring, Nodes) {
     let (named, mut nodes) = named(ring, desired);
     assert!(
@@ -123,7 +123,7 @@ pub fn published(step: Step) -> Ring {
     }
 }
 
-/// Advances with nodes that follow at once, until settled.
+/// Advances until the ring is settled, with nodes that install and sync immediately.
 pub fn settle(mut ring: Ring, desired: &DesiredRing) -> Ring {
     let mut nodes = Nodes::default();
     for _ in 0..300 {
@@ -141,7 +141,7 @@ pub fn settle(mut ring: Ring, desired: &DesiredRing) -> Ring {
     panic!("not settled after 300 documents");
 }
 
-/// Lists that are another document's have its epoch, and lists that are as before have the one that they had.
+/// Asserts that changed lists have the new document's epoch, and that unchanged lists keep their placement epoch.
 pub fn says_what_changed(before: &Ring, next: &Ring) {
     let halves = next.partitions.len() / before.partitions.len();
     for (partition, new) in next.partitions.iter().enumerate() {

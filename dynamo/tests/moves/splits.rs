@@ -1,4 +1,4 @@
-//! More partitions: what a split leaves as it was.
+//! Tests that splitting partitions leaves the placement unchanged.
 
 use super::nodes::{Nodes, begun, desired, named, new_ring, published, settle};
 use dynamo::moves::{self, DesiredRing, Step};
@@ -33,7 +33,7 @@ fn a_split_moves_nothing() {
 }
 
 #[test]
-fn a_split_waits_until_nothing_moves_and_is_never_undone() {
+fn split_waits_for_moves_to_finish_and_is_never_undone() {
     let ring = new_ring(3);
     let (filling, mut nodes) = begun(&ring, &in_partitions(64, desired(0..5)));
     nodes.everyone_follows(&filling);
@@ -45,7 +45,7 @@ fn a_split_waits_until_nothing_moves_and_is_never_undone() {
 }
 
 #[test]
-fn a_split_ring_scales_with_the_least_movement() {
+fn split_ring_scales_with_nearly_minimum_movement() {
     for (from, to) in [(3, 5), (5, 3), (3, 4), (10, 7)] {
         let ring = moves::create(Uuid::from_u128(7), HashKey([1; 16]), &desired(0..from)).unwrap();
         let ring = settle(ring, &in_partitions(256, desired(0..from)));

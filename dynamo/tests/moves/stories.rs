@@ -1,4 +1,4 @@
-//! What happens to members and lists, change by change.
+//! Scenarios that follow members and lists through individual changes.
 
 use super::nodes::{Nodes, begun, desired, holders, incarnation, named, new_ring, published, settle};
 use dynamo::moves::{self, Certificate, DesiredRing, NotYet, Reason, Step};
@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use uuid::Uuid;
 
 #[test]
-fn a_new_ring_serves_at_once() {
+fn new_ring_is_active_without_pending_moves() {
     let ring = new_ring(3);
     assert_eq!(ring.epoch, 1);
     assert!(
@@ -19,7 +19,7 @@ fn a_new_ring_serves_at_once() {
 }
 
 #[test]
-fn too_few_members_or_replicas_are_refused_and_say_what_to_do() {
+fn too_few_members_or_replicas_are_refused_with_actionable_errors() {
     let refusal =
         |desired: &DesiredRing| moves::create(Uuid::nil(), HashKey([0; 16]), desired).unwrap_err().to_string();
     let too_few = "2 members cannot hold 3 replicas of each item; at least 3 are needed";
@@ -30,7 +30,7 @@ fn too_few_members_or_replicas_are_refused_and_say_what_to_do() {
 }
 
 #[test]
-fn joining_members_end_up_in_lists_and_leaving_ones_out_of_them() {
+fn joining_members_enter_lists_and_leaving_members_exit_them() {
     let ring = settle(new_ring(3), &desired(0..5));
     assert_eq!(holders(&ring).len(), 5);
     assert!(ring.members.iter().all(|member| member.state == MemberState::Active));
@@ -41,9 +41,9 @@ fn joining_members_end_up_in_lists_and_leaving_ones_out_of_them() {
     assert_eq!(settle(ring, &gone).members.len(), 3);
 }
 
-/// The owner alone carries out what needs one coordinator; the one before has to be refused from then on.
+/// Only the owner executes the operations that need a single coordinator, so requests from the previous owner must be rejected.
 #[test]
-fn another_owner_is_a_change_of_the_lists_though_they_have_the_same_members() {
+fn owner_change_within_same_members_bumps_placement_epoch() {
     let mut ring = new_ring(3);
     let mut reordered = 0;
     for (size, zones) in [(4, 1), (4, 2), (5, 1), (5, 3), (4, 3), (3, 3), (5, 2)] {
@@ -69,7 +69,7 @@ fn another_owner_is_a_change_of_the_lists_though_they_have_the_same_members() {
 }
 
 #[test]
-fn the_document_says_whose_data_is_gone_until_it_is_wanted_again() {
+fn member_stays_marked_gone_until_it_is_desired_again() {
     let replaced = DesiredRing { gone: [incarnation(3)].into(), ..desired([0, 1, 2, 4]) };
     let (named, mut nodes) = named(&new_ring(4), &replaced);
     let is_gone = |ring: &Ring, number| ring.member_by_incarnation(incarnation(number)).unwrap().gone;
@@ -78,7 +78,7 @@ fn the_document_says_whose_data_is_gone_until_it_is_wanted_again() {
         [false, false, false, true, false]
     );
     assert_eq!(from_json(to_json(&named).as_bytes()).unwrap(), named);
-    // Who says so may not see it for a moment; that brings nothing back.
+    // The caller may briefly omit the member from `gone`. That must not clear the flag.
     nodes.everyone_follows(&named);
     let unsure = published(nodes.advance(&named, &desired([0, 1, 2, 4])));
     assert!(is_gone(&unsure, 3));
@@ -88,7 +88,7 @@ fn the_document_says_whose_data_is_gone_until_it_is_wanted_again() {
 }
 
 #[test]
-fn all_partitions_begin_to_move_at_once_unless_there_are_very_many() {
+fn all_moves_start_together_up_to_the_concurrency_limit() {
     for (partitions, at_once) in [(1024, 600..=1024), (8192, 4096..=4096)] {
         let wanted =
             |members| DesiredRing { partitions: PartitionCount::new(partitions).unwrap(), ..desired(0..members) };
@@ -100,7 +100,7 @@ fn all_partitions_begin_to_move_at_once_unless_there_are_very_many() {
 }
 
 #[test]
-fn another_rate_of_copying_is_a_document_of_its_own_and_moves_nothing() {
+fn copy_rate_change_publishes_a_document_without_moves() {
     let ring = new_ring(3);
     let mut nodes = Nodes::default();
     nodes.everyone_follows(&ring);
@@ -109,7 +109,7 @@ fn another_rate_of_copying_is_a_document_of_its_own_and_moves_nothing() {
 }
 
 #[test]
-fn a_move_waits_for_its_new_holder_and_names_it() {
+fn move_waits_for_new_replica_and_reports_its_name() {
     let ring = new_ring(3);
     let (ring, mut nodes) = begun(&ring, &desired(0..4));
     for member in &ring.members {
@@ -142,8 +142,8 @@ fn nothing_moves_to_a_member_that_another_cannot_reach() {
 }
 
 #[test]
-fn an_old_list_retires_only_when_every_member_that_answers_knows() {
-    // Where plain reads ask all three, transactions still read from two.
+fn old_list_retires_only_after_all_responding_members_install_the_epoch() {
+    // Even if plain reads query all three replicas, transactions read from only two.
     [2, 3].into_iter().for_each(an_old_list_retires);
 }
 
@@ -162,16 +162,16 @@ fn an_old_list_retires(r: u8) {
     let node_0 = Reason::Acknowledging { member: String::from("node-0"), epoch: ring.epoch };
     let step = nodes.advance(&ring, &desired(0..4));
     assert_eq!(step, Step::Wait(vec![node_0]), "node 0 could still be reading by the old lists");
-    // A silent node holds nothing up while enough of the old list know.
+    // An unresponsive node does not block the move if enough members of the old list have installed the epoch.
     nodes.installed.remove(&incarnation(0));
     published(nodes.advance(&ring, &desired(0..4)));
-    // But two silent members of three could be just whom a reader with the old ring asks.
+    // But two unresponsive members out of three could form the quorum of a reader that has the old ring.
     nodes.installed.remove(&incarnation(1));
     let Step::Wait(reasons) = nodes.advance(&ring, &desired(0..4)) else { panic!("too few know") };
     assert!(matches!(reasons.as_slice(), [Reason::OldListsUnreachable { .. }]), "{reasons:?}");
 }
 
-/// With r = 1 any one of the old list may answer a reader, so all of them must know, save for one that is no more.
+/// With r = 1, any member of the old list can serve a read, so all of them must install the epoch, except for a destroyed one.
 #[test]
 fn a_destroyed_member_does_not_keep_an_old_list_from_retiring() {
     let two = |members: &[u32]| {
@@ -194,7 +194,7 @@ fn a_destroyed_member_does_not_keep_an_old_list_from_retiring() {
     }
     assert!(ring.target.is_none() && ring.member_by_incarnation(destroyed).is_none());
 
-    // One that is only silent may yet answer a reader.
+    // A member that is merely unresponsive may still serve a read.
     let silent = two(&[0, 2, 3]);
     let mut ring = moves::create(Uuid::from_u128(7), HashKey([1; 16]), &two(&[0, 1, 2])).unwrap();
     let mut nodes = Nodes::default();
@@ -210,7 +210,7 @@ fn a_destroyed_member_does_not_keep_an_old_list_from_retiring() {
 }
 
 #[test]
-fn a_change_of_mind_while_filling_moves_nothing_further() {
+fn reverting_desired_ring_while_filling_cancels_moves() {
     let before = new_ring(3);
     let (filling, mut nodes) = begun(&before, &desired(0..5));
     nodes.everyone_follows(&filling);
@@ -221,10 +221,10 @@ fn a_change_of_mind_while_filling_moves_nothing_further() {
     }
 }
 
-/// Two of three old holders do not know that the new list serves: as long as they may read by the old one, it is
-/// written, however often the desired ring changes.
+/// Two of the three old replicas do not know that the new list is serving. As long as they may read from the old list, it must
+/// receive writes, however often the desired ring changes.
 #[test]
-fn a_change_of_mind_after_the_flip_copies_nothing_and_forgets_no_list() {
+fn reverting_desired_ring_while_retiring_copies_nothing_and_keeps_both_lists() {
     let before = new_ring(3);
     let (filling, mut nodes) = begun(&before, &desired(0..4));
     nodes.everyone_follows(&filling);
@@ -254,8 +254,8 @@ fn a_change_of_mind_after_the_flip_copies_nothing_and_forgets_no_list() {
 }
 
 #[test]
-fn a_lost_node_is_replaced_without_its_help() {
-    // Node 2 comes back with an empty directory: incarnation 20 in its place, the old one is gone for good.
+fn lost_node_is_replaced_without_its_participation() {
+    // Node 2 returns with an empty data directory, as incarnation 20. Its old incarnation is permanently gone.
     let wanted = DesiredRing { gone: [incarnation(2)].into(), ..desired([0, 1, 20, 3]) };
     let mut ring = new_ring(4);
     let mut nodes = Nodes::default();
@@ -276,7 +276,7 @@ fn a_lost_node_is_replaced_without_its_help() {
 }
 
 #[test]
-fn only_the_nodes_own_word_at_the_current_epoch_is_proof() {
+fn only_own_report_at_current_epoch_proves_node_is_removable() {
     let ring = settle(settle(new_ring(3), &desired(0..4)), &desired(0..3));
     let (cluster, epoch) = (ring.cluster, ring.epoch);
     let says = Certificate {
@@ -314,7 +314,7 @@ fn a_document_of_1024_partitions_stays_under_64_kib() {
 }
 
 #[test]
-fn what_lands_is_what_the_target_says() {
+fn incoming_replica_counts_match_the_target() {
     let ring = new_ring(3);
     let (next, _) = named(&ring, &desired(0..5));
     let landing = moves::landing(&next);

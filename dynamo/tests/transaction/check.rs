@@ -1,15 +1,15 @@
-//! What must be true of a history. Each transaction adds its name to the keys it writes, and so does each plain write: what a
-//! key holds tells who has been seen.
+//! The correctness checks for a history. Every transaction and every plain write adds its name to the keys that it writes, so the
+//! content of a key shows which writes a reader has seen.
 
 use dynamo::transaction::BatchId;
 use std::collections::{BTreeMap, BTreeSet};
 
 pub const KEYS: usize = 3;
 
-/// Names that some keys held.
+/// The names that were read from each key.
 pub type Reads = BTreeMap<usize, BTreeSet<Name>>;
 
-/// Who has added a name.
+/// Identifies a write: a transaction or a plain write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Name {
     Transaction(u32),
@@ -23,7 +23,7 @@ pub struct Transaction {
     pub writes: Vec<usize>,
     /// Plain writes acknowledged before it was sent, with their keys.
     pub seen: BTreeMap<u32, usize>,
-    /// Transactions decided before it was sent.
+    /// Number of transactions decided before this one was sent.
     pub after: usize,
 }
 
@@ -31,7 +31,7 @@ pub struct Transaction {
 pub struct Counts {
     pub answered: u32,
     pub only_read: u32,
-    /// Batches of lost ballots that were found to be decided, and others that cannot be any more.
+    /// Number of batches of lost ballots that turned out to be decided. `run_again` counts those that no longer can be.
     pub found_done: u32,
     pub run_again: u32,
     pub taken_over: u32,
@@ -55,12 +55,12 @@ impl Counts {
 
 #[derive(Default)]
 pub struct Check {
-    /// Every batch that was proposed first, with what its transaction had read.
+    /// Every newly proposed batch, with its transaction and that transaction's reads.
     pub proposed: BTreeMap<BatchId, (Transaction, Reads)>,
-    /// Decided transactions and what they wrote, in their order.
+    /// The decided transactions and the keys that they wrote, in decision order.
     pub order: Vec<(u32, Vec<usize>)>,
     decided: BTreeMap<u32, BatchId>,
-    /// Those whose effects must be seen by plain reads from now on.
+    /// The transactions whose effects all future plain reads must see.
     pub known: BTreeSet<u32>,
     pub acknowledged: BTreeMap<u32, usize>,
     pub counts: Counts,
@@ -111,7 +111,7 @@ impl Check {
         }
     }
 
-    /// `known`: what was to be seen when the read began.
+    /// Checks a plain read. `known` has the transactions that had to be visible when the read started.
     pub fn plain_read(&mut self, key: usize, read: &BTreeSet<Name>, known: &BTreeSet<u32>) -> Result<(), String> {
         self.counts.plain_reads += 1;
         for name in transactions(read) {

@@ -1,5 +1,6 @@
-//! Transactions on one slot with three keys, against crashes, lost, late and repeated messages, and lists that move. A random
-//! history is wrong if it fits no order of its transactions, or if a plain read shows what it must not.
+//! Simulates transactions on one slot with three keys, under crashes, partition moves, and lost, delayed and duplicated messages.
+//! A random history fails if its transactions are not serialisable, or if a plain read sees an undecided transaction or misses an
+//! acknowledged one.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
@@ -16,10 +17,10 @@ use dynamo::ring::LEVEL_NEWEST;
 use dynamo::transaction::{Answer, BallotNumber, BatchId, Message, Proposal, Proposer, Step};
 use world::{Bug, World};
 
-/// Steps of one history.
+/// Number of steps in one history.
 const STEPS: usize = 700;
 
-/// Runs histories until one is wrong. Returns its seed and what is wrong with it.
+/// Runs histories until one fails, and returns its seed and the violation.
 fn first_wrong(seeds: std::ops::Range<u64>, bug: Option<Bug>) -> Option<(u64, String)> {
     seeds.into_iter().find_map(|seed| {
         let mut world = World::new(seed, bug);
@@ -31,9 +32,9 @@ fn number(name: &str, default: u64) -> u64 {
     std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
 }
 
-/// `HISTORIES` says how many, `SEED` which is the first.
+/// `HISTORIES` sets the number of histories, and `SEED` the first seed.
 #[test]
-fn every_history_fits_an_order_of_its_transactions() {
+fn every_history_is_serialisable() {
     let (first, histories) = (number("SEED", 0), number("HISTORIES", 6000));
     let threads = std::thread::available_parallelism().map_or(1, |threads| threads.get() as u64);
     let part = histories.div_ceil(threads);
@@ -50,17 +51,17 @@ fn the_example_writes_to_all_replicas() {
 }
 
 #[test]
-fn a_ballot_that_leaves_no_room_above_it_is_not_read() {
+fn ballot_counter_near_overflow_is_rejected() {
     for (counter, is_read) in [(1 << 62, true), ((1 << 62) + 1, false), (u64::MAX, false)] {
         let ballot = BallotNumber { counter, ..BallotNumber::default() };
         assert_eq!(Message::decode(Message::Prepare(ballot).encode()).is_ok(), is_read, "{counter}");
     }
 }
 
-/// Whoever takes over need not propose again what a quorum of the same lists has accepted in the same place, nor anything where
-/// nothing was accepted.
+/// A new leader need not re-propose a batch that a quorum of the current lists has accepted in the same proposal. It need not
+/// propose anything if no batch was accepted.
 #[test]
-fn what_is_known_to_be_decided_is_not_proposed_again() {
+fn batch_known_to_be_decided_is_not_proposed_again() {
     let lists = World::new(0, None).lists();
     let actor = Actor { incarnation: 1, birth: 1 };
     let ballot = BallotNumber::above(BallotNumber::default(), actor);
@@ -100,9 +101,10 @@ fn what_is_known_to_be_decided_is_not_proposed_again() {
     }
 }
 
-/// Whatever a transaction does to a key can be told from it later, and whatever others do to it before and after cannot be taken for it.
+/// The object shows whether a transaction's change was applied. Other actors' changes, before or after, can neither hide nor
+/// imitate it.
 #[test]
-fn a_change_leaves_a_mark_that_lasts() {
+fn applied_change_stays_detectable_after_other_changes() {
     let text = |text: &'static str| Bytes::from_static(text.as_bytes());
     let by = |birth: u64, time: u64| {
         let (actor, timestamp) = (Actor::of_transactions(1 << 63, birth), Hlc::from_wall(time));
@@ -130,7 +132,7 @@ fn a_change_leaves_a_mark_that_lasts() {
     for changes in [&string[..], &set[..], &hash[..]] {
         let first = Object::default().change(&changes[0], by(1, 1)).0.unwrap();
         for (own, others) in changes.iter().flat_map(|own| changes.iter().map(move |others| (own, others))) {
-            // The same actor has changed it in a batch before.
+            // The same actor has changed the key in an earlier batch.
             let before = first.change(&changes[0], by(2, 2)).0.unwrap();
             let Some(after) = before.change(own, by(2, 3)).0 else { panic!("{own:?} does nothing") };
             let reached = after.progress_of(by(2, 0).actor);
@@ -142,9 +144,9 @@ fn a_change_leaves_a_mark_that_lasts() {
     }
 }
 
-/// With w = n, a batch that a majority has is decided while the third holder is away, if fallbacks may stand in for it.
+/// With w = n and sloppy quorums, a majority decides a batch while the third replica is down.
 #[test]
-fn a_majority_does_while_others_are_away() {
+fn majority_decides_with_a_replica_down_only_if_sloppy() {
     for sloppy in [true, false] {
         let mut proposer =
             Proposer::take_over(World::with_write_quorum_of_all(0, sloppy).lists(), BallotNumber::default(), true);
@@ -161,7 +163,7 @@ fn a_majority_does_while_others_are_away() {
 }
 
 #[test]
-fn histories_in_which_a_majority_did_fit_an_order_too() {
+fn histories_with_sloppy_write_quorum_of_all_are_serialisable() {
     let mut counts = check::Counts::default();
     for seed in 0..2000 {
         let mut world = World::with_write_quorum_of_all(seed, true);
@@ -172,9 +174,9 @@ fn histories_in_which_a_majority_did_fit_an_order_too() {
     assert!(counts.answered > 2000 && counts.flips > 100, "{counts:?}");
 }
 
-/// So much is done in the histories that a test of them means something.
+/// Checks that the histories exercise each scenario often enough for the other tests to be meaningful.
 #[test]
-fn histories_have_all_that_may_go_wrong() {
+fn histories_cover_all_failure_scenarios() {
     let mut counts = check::Counts::default();
     for seed in 0..300 {
         let mut world = World::new(seed, None);
@@ -195,7 +197,7 @@ fn histories_have_all_that_may_go_wrong() {
 #[test]
 fn a_bug_that_is_put_in_is_found() {
     for bug in Bug::ALL {
-        // One takes thousands of histories; the test begins shortly before.
+        // One bug takes thousands of histories to find, so its search starts shortly before the failing seed.
         let first = if bug == Bug::NothingProposedBeforeFlip { 14_000 } else { 0 };
         let found = first_wrong(first..first + 20_000, Some(bug));
         println!("{bug:?}: {found:?}");
@@ -203,10 +205,10 @@ fn a_bug_that_is_put_in_is_found() {
     }
 }
 
-/// A plain read begins after a transaction was answered. One holder answers before it has heard of the transaction; the other has
-/// accepted it, hears of the next ones late, and is asked only then.
+/// A plain read starts after a transaction was acknowledged. One replica responds without having seen the transaction. The other
+/// has accepted it, and receives the read only after later batches have displaced it.
 #[test]
-fn a_batch_that_has_to_make_room_is_not_lost() {
+fn displaced_batch_is_not_lost() {
     for (next, bug, is_lost) in [(0, None, false), (2, None, false), (2, Some(Bug::DroppedUnread), true)] {
         let mut world = World::new(0, bug);
         world.transact(0, 1);
@@ -228,7 +230,7 @@ fn a_batch_that_has_to_make_room_is_not_lost() {
 }
 
 #[test]
-fn a_promise_outlives_a_crash() {
+fn promise_persists_across_a_crash() {
     for (bug, is_wrong) in [(None, false), (Some(Bug::PromiseForgotten), true)] {
         let told = World::new(0, bug).propose_late();
         assert_eq!(told.is_err(), is_wrong, "{bug:?}: {told:?}");

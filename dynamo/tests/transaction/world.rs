@@ -1,4 +1,4 @@
-//! Nodes that hold one slot, what they send each other, and what happens to them.
+//! The simulation: the replicas of one slot, the network between them, and random events.
 
 mod coordinator;
 mod directed;
@@ -17,17 +17,17 @@ use dynamo::transaction::{
 use holder::{item, key_of, known, name_of, names, to_accept, with_name};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// Nodes that ever come.
+/// Maximum number of nodes that ever join.
 const NODES_MAX: u16 = 6;
 const MESSAGES_MAX: usize = 120;
 const TRANSACTIONS_MAX: usize = 25;
-/// From here on, questions are those of holders that catch up.
+/// Question numbers from this value on belong to replicas that are catching up.
 const READERS: u64 = 1 << 40;
 
-/// What can be done wrong around the two sides of the protocol.
+/// Deliberate bugs in the code that drives the proposer and the acceptor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bug {
-    /// Plain reads are told what a key holds while a batch that writes it is undecided.
+    /// Plain reads do not wait for an undecided batch that writes their key.
     NobodyIsHeldBack,
     /// A batch is applied when it is accepted.
     AppliedTooEarly,
@@ -35,26 +35,26 @@ pub enum Bug {
     PromiseForgotten,
     /// A ballot is used again after a crash.
     BallotUsedTwice,
-    /// Holders that lack the batch before are not sent it.
+    /// The previous batch is not sent to replicas that lack it.
     PreviousNotSent,
-    /// While the slot moves, only the list that serves it must accept.
+    /// While the slot moves, only the serving list has to accept.
     OneListCounted,
     /// The new list serves before a batch was proposed to it.
     NothingProposedBeforeFlip,
-    /// A transaction that may have been carried out is run again.
+    /// A transaction that may have been applied is executed again.
     RunAgain,
-    /// A holder drops a batch that has to make room, without a look at what the others have.
+    /// A replica drops a displaced batch without reading its keys from a quorum.
     DroppedUnread,
-    /// A coordinator accepts at once what it has computed from its own copies.
+    /// A coordinator immediately accepts a batch that it computed from its local copies.
     OwnVoteFirst,
-    /// Holders accept what was computed from copies that differ from theirs.
+    /// Replicas accept a batch that was computed from copies that differ from theirs.
     DifferenceIgnored,
-    /// A coordinator asks what became of a batch without having anything decided in its ballot.
+    /// A coordinator checks the outcome of a batch without first deciding a batch in its new ballot.
     FateUnsettled,
 }
 
 impl Bug {
-    /// Those that chance finds.
+    /// The bugs that random histories find.
     pub const ALL: [Self; 9] = [
         Self::NobodyIsHeldBack,
         Self::AppliedTooEarly,
@@ -74,37 +74,37 @@ type Data = [Object; KEYS];
 struct Node {
     record: Record,
     data: Data,
-    /// What a crash leaves of them.
+    /// The durable state, which a crash restores.
     synced: (Record, Data),
     epoch: usize,
     coordinator: Coordinator,
     catching_up: Option<CatchingUp>,
 }
 
-/// A holder that reads what it lacks to accept a proposal.
+/// A replica that is reading the keys that it lacks to accept a proposal.
 #[derive(Clone)]
 struct CatchingUp {
     reader: Proposer,
-    /// Tells its questions from those of coordinators.
+    /// The question number, which distinguishes its requests from those of coordinators.
     name: u64,
     coordinator: u16,
     question: u64,
     epoch: usize,
     proposal: Proposal,
-    /// Keys that have to hold what the coordinator has, by its hash.
+    /// Keys whose local copies must match the coordinator's hashes.
     only_if: Option<Vec<(Bytes, u64)>>,
 }
 
 #[derive(Clone, Default)]
 struct Coordinator {
-    /// With the epoch whose lists it asks.
+    /// The proposer, and the epoch of the lists that it uses.
     proposer: Option<(Proposer, usize)>,
     doing: Doing,
-    /// What was proposed for the first in the queue in a ballot that has ended.
+    /// A proposal for the first queued transaction, made in a ballot that has ended. Its outcome is unknown.
     unsure: Option<Proposed>,
     queue: VecDeque<Transaction>,
     highest: BallotNumber,
-    /// Other holders had something else than this one: the next transaction reads.
+    /// Whether other replicas had different copies. If so, the next transaction reads from a quorum.
     differs: bool,
 }
 
@@ -117,13 +117,13 @@ enum Doing {
     Proposing(Proposed),
 }
 
-/// What was proposed for a transaction.
+/// The proposal that was made for a transaction.
 #[derive(Clone, PartialEq)]
 struct Proposed {
     by: Actor,
     /// The keys it writes, with their objects.
     written: Vec<Item>,
-    /// What it had read.
+    /// The transaction's reads.
     reads: Reads,
 }
 
@@ -146,13 +146,13 @@ struct PlainWrite {
 
 struct PlainRead {
     key: usize,
-    /// The batches that holders had first to hear of.
+    /// For each replica, the undecided batch that the read found there and must wait for.
     met: BTreeMap<u16, Option<BatchId>>,
     known: BTreeSet<u32>,
     answers: BTreeMap<u16, Object>,
 }
 
-/// How often things happen in a history.
+/// The probabilities of the events in a history.
 struct Chances {
     crash: f64,
     operator: f64,
@@ -161,9 +161,9 @@ struct Chances {
     plain_write: f64,
     event: f64,
     slow: Option<u16>,
-    /// Transactions that are computed from the coordinator's own copies, where that can be.
+    /// Probability that a transaction is computed from the coordinator's local copies, where that is allowed.
     own_copies: f64,
-    /// Coordinators that have a batch of their own decided when they take over, where they need not.
+    /// Probability that a coordinator decides a batch of its own during a takeover even though it does not have to.
     settling: f64,
 }
 
@@ -172,16 +172,16 @@ pub struct World {
     bug: Option<Bug>,
     chances: Chances,
     ring: Ring,
-    /// The lists since each epoch.
+    /// The placement in each epoch.
     epochs: Vec<Placement>,
     nodes: Vec<Node>,
-    /// To, from, what.
+    /// Messages in flight, as (to, from, message).
     net: Vec<(u16, u16, Sent)>,
     ids: u32,
     actor_ids: u64,
     writes: BTreeMap<u32, PlainWrite>,
     reads: BTreeMap<u32, PlainRead>,
-    /// Which new node has copied which keys from whom, in which epoch.
+    /// The keys that a new node has copied, as (epoch, source, key).
     copied: BTreeSet<(usize, u16, usize)>,
     /// Epochs in which a batch was decided.
     proposed_in: BTreeSet<usize>,
@@ -223,14 +223,14 @@ impl World {
         }
     }
 
-    /// One in which all members are to have a write. If it is `sloppy`, absent ones are not waited for.
+    /// Creates a world with w = n. If `sloppy` is true, transactions do not wait for unreachable members.
     pub fn with_write_quorum_of_all(seed: u64, sloppy: bool) -> Self {
         let mut world = Self::new(seed, None);
         world.ring.quorums = Quorums { w: 3, sloppy, ..world.ring.quorums };
         world
     }
 
-    /// Who decides now.
+    /// Returns the lists and quorums of the latest epoch.
     pub fn lists(&self) -> Lists {
         Lists::of(&self.ring, &self.epochs[self.epochs.len() - 1])
     }
@@ -247,7 +247,7 @@ impl World {
         self.noise.below(1 << 30) as f64 / f64::from(1 << 30)
     }
 
-    /// One message arrives or is lost, or something happens.
+    /// Delivers or drops one message, or triggers a random event.
     pub fn step(&mut self) -> Result<(), String> {
         if self.net.is_empty() || self.chance(self.chances.event) {
             return self.event();
@@ -337,9 +337,9 @@ impl World {
         }
     }
 
-    // What nodes do with messages.
+    // Message handling.
 
-    /// Whether the node serves by the sender's lists.
+    /// Returns whether the node uses the sender's lists. Updates the node or notifies the sender if either is behind.
     fn fence(&mut self, node: u16, sender: u16, epoch: usize) -> bool {
         let here = &mut self.nodes[usize::from(node)];
         here.epoch = here.epoch.max(epoch);
@@ -353,7 +353,7 @@ impl World {
     fn arrive(&mut self, to: u16, from: u16, sent: Sent) -> Result<(), String> {
         match sent {
             Sent::Ask { epoch, ballot, question, message } => {
-                // What is decided is so whatever the lists are.
+                // A decision is valid under any lists.
                 if matches!(message, Message::Decided(_)) || self.fence(to, from, epoch) {
                     match message {
                         Message::Accept(proposal) => self.accept(to, from, epoch, question, proposal, None),
@@ -404,7 +404,7 @@ impl World {
         }
     }
 
-    /// Accepts a batch, or first asks the others for what is lacking here.
+    /// Accepts a batch, after reading any missing keys from the other replicas.
     fn accept(
         &mut self,
         node: u16,

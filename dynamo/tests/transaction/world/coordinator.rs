@@ -26,7 +26,7 @@ impl World {
         Ok(())
     }
 
-    /// Begins the next transaction of a coordinator, if it does nothing else.
+    /// Starts the coordinator's next transaction, if the coordinator is idle.
     pub(super) fn go_on(&mut self, node: u16) {
         let at = usize::from(node);
         let epoch = self.nodes[at].epoch;
@@ -74,7 +74,7 @@ impl World {
         self.ask(node);
     }
 
-    /// Sends what a coordinator has to ask to those who have not answered.
+    /// Sends the coordinator's requests to the replicas that have not responded.
     pub(super) fn ask(&mut self, node: u16) {
         let Some((proposer, _)) = &self.nodes[usize::from(node)].coordinator.proposer else { return };
         for (to, mut message) in proposer.messages() {
@@ -87,7 +87,7 @@ impl World {
         }
     }
 
-    /// Sends one message of what a coordinator asks now.
+    /// Sends one request of the coordinator's current round.
     fn send(&mut self, node: u16, to: MemberIndex, message: Message) {
         let Some((proposer, epoch)) = &self.nodes[usize::from(node)].coordinator.proposer else { return };
         let (ballot, question, epoch) = (proposer.ballot(), proposer.question(), *epoch);
@@ -110,7 +110,7 @@ impl World {
         self.follow(node, step)
     }
 
-    /// A coordinator waits no longer for those who have not answered.
+    /// Times out the coordinator's outstanding requests.
     pub(super) fn give_up(&mut self, node: u16) -> Result<(), String> {
         match &mut self.nodes[usize::from(node)].coordinator.proposer {
             Some((proposer, _)) => {
@@ -182,7 +182,7 @@ impl World {
         Ok(())
     }
 
-    /// Proposes what the next transaction writes by what is here.
+    /// Executes the next transaction on the local copies, and proposes its writes.
     fn run_over_own_copies(&mut self, node: u16) {
         let here = &mut self.nodes[usize::from(node)];
         let Some(transaction) = here.coordinator.queue.front().cloned() else { return };
@@ -232,7 +232,7 @@ impl World {
         Ok(())
     }
 
-    /// The ballot of a coordinator has ended.
+    /// Handles the end of a coordinator's ballot.
     pub(super) fn lost(&mut self, node: u16) {
         let coordinator = &mut self.nodes[usize::from(node)].coordinator;
         coordinator.proposer = None;
@@ -246,7 +246,7 @@ impl World {
 }
 
 impl Proposed {
-    /// Whether it is part of what a quorum has.
+    /// Returns whether the objects from a quorum read include this proposal's writes.
     fn is_part_of(&self, objects: &[(Bytes, Object)]) -> bool {
         self.written.iter().all(|Item { key, object }| {
             let reached = Object::decode(object.clone()).unwrap().progress_of(self.by);

@@ -1,4 +1,4 @@
-//! A history that is told step by step, for what chance takes too long to find.
+//! Helpers for scripted histories, which cover scenarios that random search takes too long to find.
 
 use super::{PlainRead, Sent, World};
 use crate::transaction::check::Transaction;
@@ -16,8 +16,8 @@ impl World {
         self.go_on(node);
     }
 
-    /// Delivers what is sent, in its order, until nothing is left. What is to or from the node that is `away` is lost, and with
-    /// `told` false also the word that a batch is decided.
+    /// Delivers messages in order until none is left. Drops messages to and from the node `away`. If `told` is false, also drops
+    /// the notifications that a batch is decided.
     pub fn deliver(&mut self, away: Option<u16>, told: bool) -> Result<(), String> {
         while !self.net.is_empty() {
             let (to, from, sent) = self.net.remove(0);
@@ -29,7 +29,7 @@ impl World {
         Ok(())
     }
 
-    /// Begins a plain read of a key. Nobody is asked yet.
+    /// Starts a plain read of a key, without querying any replica yet.
     pub fn begin_read_of(&mut self, key: usize) -> u32 {
         self.ids += 1;
         let known = self.check.known.clone();
@@ -37,18 +37,18 @@ impl World {
         self.ids
     }
 
-    /// Asks a node for a plain read.
+    /// Sends a plain read to one node.
     pub fn ask_for_read(&mut self, node: u16, read: u32) -> Result<(), String> {
         self.arrive(node, 2, Sent::Read { epoch: 0, id: read })
     }
 
-    /// Whether a plain read has been answered.
+    /// Returns whether a plain read has completed.
     pub fn has_read(&self, read: u32) -> bool {
         !self.reads.contains_key(&read)
     }
 
-    /// A proposal of the first node comes late to the second one, which has promised a ballot of the third by then and has lost power
-    /// since.
+    /// A proposal from the first node arrives late at the second node, which has since promised the third node's ballot and then
+    /// lost power.
     pub fn propose_late(&mut self) -> Result<(), String> {
         let is_proposal = |sent: &Sent| matches!(sent, Sent::Ask { message: Message::Accept(_), .. });
         self.transact(0, 1);
@@ -65,7 +65,7 @@ impl World {
         self.deliver(Some(0), false)
     }
 
-    /// Delivers all that is sent, in its order, but for what is late, and returns that.
+    /// Delivers all messages in order, except for those that match `is_late`, which it returns.
     fn deliver_all_but(
         &mut self,
         is_late: impl Fn(u16, u16, &Sent) -> bool,

@@ -1,4 +1,4 @@
-//! A holder of the slot, and what its keys hold.
+//! A simulated replica of the slot, and helpers for the contents of its keys.
 
 use super::{Bug, Node};
 use crate::transaction::check::{Name, Transaction};
@@ -122,14 +122,14 @@ pub(super) fn names(object: &Object) -> BTreeSet<Name> {
     members.collect()
 }
 
-/// What a transaction writes that has read these objects.
+/// Returns the writes of a transaction that has read these objects.
 pub(super) fn written(transaction: &Transaction, objects: &[(Bytes, Object)], actor: Actor) -> Vec<Item> {
     let written = objects.iter().filter(|(key, _)| transaction.writes.contains(&key_of(key)));
     let object = |object| with_name(object, actor, Name::Transaction(transaction.id)).encode();
     written.map(|(key, before)| Item { key: key.clone(), object: object(before) }).collect()
 }
 
-/// What has a holder accept a batch, if so only when these keys hold what the coordinator has.
+/// Builds an accept request. With `only_if`, it is conditional on these keys matching the coordinator's copies.
 pub(super) fn to_accept(proposal: Proposal, only_if: Option<Vec<(Bytes, u64)>>) -> Message {
     match only_if {
         Some(keys) => Message::AcceptIf(proposal, keys),

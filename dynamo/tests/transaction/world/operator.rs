@@ -1,4 +1,4 @@
-//! The operator, which has the lists of the slot change, and the copying that goes with it.
+//! A simulated operator that moves the slot between lists, and the copying of data during a move.
 
 use super::{Bug, NODES_MAX, Node, World};
 use crate::transaction::check::KEYS;
