@@ -6,7 +6,7 @@ use dynamo::moves::{Certificate, Report};
 use tonic::Status;
 use uuid::Uuid;
 
-/// A field of a message that is no UUID.
+/// A message field that is not a valid UUID.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 #[error("field {field} has {length} bytes; a UUID has 16")]
 pub struct FieldError {
@@ -14,15 +14,15 @@ pub struct FieldError {
     length: usize,
 }
 
-/// Reads a UUID field.
+/// Decodes a UUID field.
 ///
 /// # Errors
-/// [`FieldError`] when it is not 16 bytes long.
+/// Fails with [`FieldError`] if it is not 16 bytes long.
 pub fn uuid_from(field: &'static str, bytes: &[u8]) -> Result<Uuid, FieldError> {
     Uuid::from_slice(bytes).map_err(|_| FieldError { field, length: bytes.len() })
 }
 
-/// Writes a UUID field.
+/// Encodes a UUID field.
 #[must_use]
 pub fn uuid_bytes(uuid: Uuid) -> Bytes {
     Bytes::copy_from_slice(uuid.as_bytes())
@@ -35,13 +35,13 @@ impl From<FieldError> for Status {
 }
 
 impl v1::SignedRing {
-    /// A document without a signature, which only nodes without credentials take.
+    /// Wraps a document without a signature. Only nodes without credentials accept it.
     pub fn unsigned(document: impl Into<Bytes>) -> Self {
         Self { document: document.into(), signature: Bytes::new() }
     }
 }
 
-/// What a node's status says that the moves depend on.
+/// Extracts the part of a node's status that partition moves depend on.
 #[must_use]
 pub fn report(status: &v1::NodeStatus) -> Report {
     Report {
@@ -52,10 +52,10 @@ pub fn report(status: &v1::NodeStatus) -> Report {
     }
 }
 
-/// What a node's status says about whether it may go.
+/// Extracts the part of a node's status that proves whether the node can be removed.
 ///
 /// # Errors
-/// [`FieldError`] when it names no cluster or incarnation; then it proves nothing.
+/// Fails with [`FieldError`] if the status has no valid cluster or incarnation. Such a status proves nothing.
 pub fn certificate(status: &v1::NodeStatus) -> Result<Certificate, FieldError> {
     Ok(Certificate {
         cluster: uuid_from("cluster", &status.cluster)?,

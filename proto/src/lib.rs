@@ -5,7 +5,7 @@
 mod convert;
 
 pub use convert::{FieldError, certificate, report, uuid_bytes, uuid_from};
-/// What encodes the messages.
+/// The Protocol Buffers library that encodes the messages.
 pub use prost;
 
 /// Messages, clients and servers of the package `annulus.v1`.
