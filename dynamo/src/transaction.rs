@@ -19,9 +19,9 @@
 //! complete that batch. If too many replicas differ, the ballot ends, and the next ballot reads from a quorum.
 //!
 //! A leader that loses its ballot after proposing a batch cannot know whether the batch will be decided. It takes over again,
-//! completes any batch that it finds, and reads the keys. An object never forgets the events that it has seen, so the objects
-//! show whether the batch was applied, however many batches followed it. If it was not applied, it never will be, and its
-//! transactions are executed again.
+//! completes any batch that it finds, and reads the keys. Their version vectors show whether the batch was applied, however many
+//! batches followed it, because garbage collection waits for transactions in progress before it prunes an entry. If it was not
+//! applied, it never will be, and its transactions are executed again.
 //!
 //! A proposal may displace an accepted batch that is neither the proposed batch nor its predecessor. There are two cases. Either
 //! the displaced batch was never decided, and no longer can be. Or it was decided and followed by another, and a quorum merged it
