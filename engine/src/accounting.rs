@@ -1,7 +1,7 @@
-//! Divides the free space of the disk among writes, deletions and compaction, and proposes the next full compaction.
+//! Divides the free disk space among writes, deletions and compaction, and proposes the next full compaction.
 //!
-//! Writes stop first. They leave free the size of the largest shard, for its compaction, and another quarter of that size for deletions.
-//! Deletions leave only the space for leveled compactions and for a full compaction that is possible now.
+//! Writes are rejected first. They must leave enough free space to compact the largest shard, plus a quarter of that shard's size
+//! for deletions. Deletions must leave only the space for leveled compactions, and for a full compaction that can start now.
 
 use crate::compaction::Compactions;
 use crate::engine::{DiskSpace, DiskUsage, EngineError, Live};
@@ -16,7 +16,8 @@ use std::os::unix::fs::MetadataExt;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Instant;
 
-/// Writes leave one part in this many of the compaction reserve for deletions, in addition to the node's own reserve.
+/// Writes leave the size of the largest shard, divided by this, free for deletions. That is in addition to the node's own
+/// reserve.
 const DELETIONS_DIVISOR: u64 = 4;
 const RATE_WINDOW_SECONDS: f64 = 20.0;
 
@@ -29,25 +30,25 @@ pub(super) struct Accounting {
     history: Mutex<HashMap<u64, History>>,
 }
 
-/// The state of the disk at one moment.
+/// One measurement of the disk.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Measurement {
     pub(super) usage: DiskUsage,
     /// Free bytes once all memtables are flushed.
     pub(super) available_bytes: u64,
-    /// Bytes that clients may write before the node refuses them.
+    /// Bytes that clients may still write before the node rejects writes.
     pub(super) writable_bytes: u64,
     free_for_writes: u64,
     free_for_deletions: u64,
-    /// The store's committed bytes at that moment.
+    /// The store's `committed_bytes` at the time of the measurement.
     committed_bytes: u64,
 }
 
-/// What earlier measurements found in a tree.
+/// Per-tree state that is carried from one measurement to the next.
 #[derive(Default)]
 struct History {
     wasteful_since: Option<Instant>,
-    /// The garbage estimate, and the tree's version and live data that it is based on.
+    /// The cached garbage estimate, with the tree version and the live data that it was computed from.
     estimate: Option<((u64, Option<Live>), u64)>,
     write_rate: Rate,
 }
@@ -82,8 +83,9 @@ impl Accounting {
         self.space(store, |measured| measured.free_for_deletions)
     }
 
-    /// Brings a measured figure up to date. Committed bytes count twice, for the journal and for a table, and other programs may have
-    /// filled the disk.
+    /// Adjusts a measured amount of free space for the commits since the measurement. Committed bytes count twice, once for the
+    /// journal and once for a table. The result is capped by the current free space, because other processes may have filled the
+    /// disk.
     fn space(&self, store: &Store, figure: impl Fn(&Measurement) -> u64) -> Result<DiskSpace, EngineError> {
         let disk = disk_space(&store.directory).map_err(|error| EngineError::Disk(error.to_string()))?;
         let measured = self.latest();
@@ -102,7 +104,7 @@ impl Accounting {
         let (claimed_bytes, used_bytes) = compactions.measure(store);
         let disk = disk_space(&store.directory)?;
         let available_bytes = disk.bytes_free.saturating_sub(store.memtable_bytes());
-        // The output of running compactions is in the reserved space, and must not be subtracted twice.
+        // Running compactions write into the reserved space, so their output must not be subtracted twice.
         let free_besides = |reserved: u64| available_bytes.saturating_sub(reserved.saturating_sub(used_bytes));
 
         let leveled_bytes = store.trees().map(Tree::leveled_compaction_bytes).max().unwrap_or(0) + KEPT_FREE_BYTES;
@@ -168,7 +170,7 @@ impl Accounting {
     }
 }
 
-/// Disk space allocated to journals. The newest one is a sparse file.
+/// Returns the disk space allocated to journals. Counts blocks, because the newest journal is a sparse file.
 fn journal_bytes(store: &Store) -> u64 {
     let files = fs::read_dir(&store.directory).into_iter().flatten().flatten();
     let journals = files.filter(|file| file.path().extension().is_some_and(|extension| extension == "jnl"));

@@ -1,6 +1,8 @@
-//! The compaction threads. A compaction starts only when the disk has space for its output, and a tree has one at a time.
+//! The compaction threads. A compaction starts only when the disk has space for its output, and each tree has at most one running
+//! compaction.
 //!
-//! fjall's own workers cannot do this: they compact until the disk is full, and a full compaction of one tree would block all of them.
+//! fjall's own workers cannot do this: they compact until the disk is full, and a full compaction of one tree would block all of
+//! them.
 
 use crate::reclaim::Reclaim;
 use crate::room::{KEPT_FREE_BYTES, free_bytes};
@@ -13,12 +15,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// At most one of them runs a full compaction, so that the other one can serve the other trees.
+/// Number of compaction threads. At most one runs a full compaction, so that the other remains available for the other trees.
 pub(super) const THREADS: usize = 2;
-/// Free space beyond its own need that a compaction requires while another one is running.
+/// Extra free space that a compaction requires if another compaction is already running.
 const CONCURRENT_MARGIN_BYTES: u64 = 128 << 20;
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
-/// How often, and at which interval, a full compaction checks that older snapshots have closed before it is postponed.
+/// A full compaction checks this many times, `POLL_INTERVAL` apart, whether older snapshots have closed. After that it is
+/// postponed.
 const SNAPSHOT_CHECKS: u32 = 10;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const POSTPONED_FOR: Duration = Duration::from_secs(5);
@@ -27,7 +30,7 @@ const POSTPONED_FOR: Duration = Duration::from_secs(5);
 #[derive(Default)]
 pub(super) struct Compactions {
     state: Mutex<State>,
-    /// A compaction has replaced tables since maintenance last cleared this flag.
+    /// Set when a compaction replaces tables, and cleared by the maintenance thread.
     pub(super) has_progressed: AtomicBool,
     /// Number of full compactions completed.
     pub(super) full_compactions: AtomicU64,
@@ -35,23 +38,23 @@ pub(super) struct Compactions {
 
 #[derive(Default)]
 struct State {
-    /// The running compactions, by tree.
+    /// The running compactions, by tree ID.
     claims: HashMap<u64, Claim>,
-    /// The version of each tree at which leveled compaction last ran, and its threshold for level 0.
+    /// For each tree, its version and level 0 threshold when leveled compaction last ran.
     examined: HashMap<u64, (u64, u8)>,
     proposed: Option<Reclaim>,
     is_reclaiming: bool,
-    /// No full compaction starts before the first of these times, and only an urgent one before the second.
+    /// Earliest start times for the next full compaction: the first applies if it is urgent, the second otherwise.
     not_before: Option<(Instant, Instant)>,
 }
 
-/// The disk space of a running compaction.
+/// The disk space reserved for a running compaction.
 #[derive(Clone, Copy)]
 struct Claim {
     bytes: u64,
-    /// Its output tables have this ID or a higher one.
+    /// The compaction's output tables have this ID or a higher one.
     first_table: u64,
-    /// The part of the claim that its output occupied at the last measurement.
+    /// The part of the reservation that the output occupied at the last measurement.
     used_bytes: u64,
 }
 
@@ -61,13 +64,13 @@ enum Job<'a> {
 }
 
 impl Compactions {
-    /// Replaces the full compaction to run next.
+    /// Sets the full compaction to run next, replacing any earlier proposal.
     pub(super) fn propose(&self, reclaim: Option<Reclaim>) {
         let mut state = self.state.lock();
         state.proposed = reclaim.filter(|_| !state.is_reclaiming);
     }
 
-    /// Measures the running compactions. Returns the disk space that they have claimed, and the part that they have used.
+    /// Measures the running compactions. Returns the disk space that they have reserved, and the part that they have used.
     pub(super) fn measure(&self, store: &Store) -> (u64, u64) {
         let mut state = self.state.lock();
         for tree in store.managed_trees() {
@@ -81,12 +84,12 @@ impl Compactions {
             .fold((0, 0), |(claimed, used), claim| (claimed + claim.bytes, used + claim.used_bytes))
     }
 
-    /// Disk space that running compactions have yet to fill.
+    /// Returns the disk space that running compactions have reserved but not yet used.
     pub(super) fn pending_bytes(&self) -> u64 {
         self.state.lock().pending_bytes()
     }
 
-    /// The body of a compaction thread.
+    /// The main loop of a compaction thread.
     pub(super) fn run(&self, store: &Store) -> Result<(), fjall::Error> {
         wait_for_recovery(store);
         while store.lifecycle.is_running() {
@@ -110,7 +113,7 @@ impl Compactions {
         Ok(())
     }
 
-    /// Chooses a compaction and claims its disk space.
+    /// Chooses a compaction and reserves its disk space.
     fn next_job<'a>(&self, store: &'a Store) -> Result<Option<Job<'a>>, fjall::Error> {
         let available_bytes = free_bytes(&store.directory)?.saturating_sub(store.memtable_bytes());
         let mut state = self.state.lock();
@@ -144,7 +147,8 @@ impl Compactions {
         }))
     }
 
-    /// Compacts a tree fully. Unless the disk is filling up, the next full compaction waits for as long as this one took.
+    /// Runs a full compaction of a tree. Unless the disk is filling up, the next full compaction is delayed by the duration of
+    /// this one.
     fn reclaim(&self, store: &Store, tree: &Tree) -> Result<(), fjall::Error> {
         let (started, bytes_before) = (Instant::now(), tree.keyspace.disk_space());
         let not_before = if prepare_full_compaction(store, tree)? {
@@ -173,7 +177,7 @@ impl State {
         self.claims.values().map(|claim| claim.bytes - claim.used_bytes).sum()
     }
 
-    /// How long the proposed full compaction has to wait.
+    /// Returns how long the proposed full compaction must wait, or `None` if none is proposed.
     fn reclaim_delay(&self) -> Option<Duration> {
         let is_urgent = self.proposed?.is_urgent;
         let start = self.not_before.map(|(urgent, other)| if is_urgent { urgent } else { other });
@@ -181,8 +185,8 @@ impl State {
     }
 }
 
-/// Raises the watermark above a tree's deletions, and flushes them. Returns `false` if an older snapshot, such as a backup's, stays open:
-/// the compaction would then retain the garbage, and its input could not be deleted.
+/// Raises the garbage collection watermark above a tree's deletions, and flushes them. Returns `false` if an older snapshot, such
+/// as a backup's, stays open: the compaction would then retain the garbage, and its input tables could not be deleted.
 fn prepare_full_compaction(store: &Store, tree: &Tree) -> Result<bool, fjall::Error> {
     let seqno = store.database.seqno();
     for _ in 0..SNAPSHOT_CHECKS {
@@ -198,7 +202,7 @@ fn prepare_full_compaction(store: &Store, tree: &Tree) -> Result<bool, fjall::Er
     Ok(false)
 }
 
-/// Waits for the flushes and compactions that fjall starts when it opens a store. They claim no disk space.
+/// Waits for the flushes and compactions that fjall starts when it opens a store, because they do not reserve disk space.
 pub(super) fn wait_for_recovery(store: &Store) {
     let mut idle_checks = 0;
     while idle_checks < 2 && store.lifecycle.is_running() {

@@ -1,4 +1,4 @@
-//! Damage to stored data: which errors show it, and what is known of it, noted in the engine's directory from one start to the next.
+//! Corruption of stored data: classifies errors, and maintains a marker file that reports detected corruption to the next start.
 
 use nix::errno::Errno;
 use std::fs::{self, File};
@@ -6,21 +6,22 @@ use std::io::{self, ErrorKind, Write};
 use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// The file that says when damage was found, in milliseconds since 1970, and in the next line what it is.
+/// Name of the corruption marker. Its first line is the time of detection in Unix milliseconds, and its second describes the
+/// corruption.
 const NOTE: &str = "damage";
 
-/// Why a store cannot be opened.
+/// The reason why a store cannot be opened.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Fault {
-    /// Something acknowledged is missing or unreadable.
+    /// Acknowledged data is missing or corrupt.
     #[error("{0}")]
     Damaged(String),
-    /// Something else is in the way.
+    /// Any other error.
     #[error("{0}")]
     Io(String),
 }
 
-/// What an error says of a file that has to be there.
+/// Returns a function that converts an I/O error on a required file into a `Fault`.
 pub(super) fn failed(path: &Path) -> impl FnOnce(io::Error) -> Fault {
     move |error| {
         let reason = format!("{} cannot be read: {error}", path.display());
@@ -28,7 +29,7 @@ pub(super) fn failed(path: &Path) -> impl FnOnce(io::Error) -> Fault {
     }
 }
 
-/// Whether an error means that a file is damaged or gone, and not that something else is in the way.
+/// Returns whether an I/O error means that a file is corrupt or missing.
 fn shows_damage(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::NotFound | ErrorKind::UnexpectedEof | ErrorKind::InvalidData)
         || error
@@ -36,7 +37,7 @@ fn shows_damage(error: &io::Error) -> bool {
             .is_some_and(|number| matches!(Errno::from_raw(number), Errno::EIO | Errno::EUCLEAN | Errno::EBADMSG))
 }
 
-/// Whether an error of fjall means that its files are corrupt.
+/// Returns whether a fjall error means that its files are corrupt.
 pub(super) fn is_damage(error: &fjall::Error) -> bool {
     match error {
         fjall::Error::Io(error) | fjall::Error::Storage(fjall::LsmError::Io(error)) => shows_damage(error),
@@ -45,15 +46,15 @@ pub(super) fn is_damage(error: &fjall::Error) -> bool {
     }
 }
 
-/// What was damaged when the engine was last used.
+/// Returns the description in the corruption marker, if the marker exists.
 pub(super) fn noted(directory: &Path) -> Option<String> {
     let text = fs::read(directory.join(NOTE)).ok()?;
     let text = String::from_utf8_lossy(&text);
-    // Whatever became of the note, it was there.
+    // A truncated or garbled marker still counts as a marker.
     Some(text.split_once('\n').unwrap_or_default().1.trim_end().to_owned())
 }
 
-/// Notes damage that was found now.
+/// Writes the corruption marker, with the current time.
 pub(super) fn note(directory: &Path, what: &str) {
     let written = File::create(directory.join(NOTE)).and_then(|mut file| {
         writeln!(file, "{}\n{what}", now_ms())?;
@@ -64,7 +65,7 @@ pub(super) fn note(directory: &Path, what: &str) {
     }
 }
 
-/// Forgets what was noted, since everything was read and is whole.
+/// Removes the corruption marker. Call it only after all data has been verified.
 pub(super) fn forget(directory: &Path) -> io::Result<()> {
     match fs::remove_file(directory.join(NOTE)) {
         Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
@@ -72,7 +73,7 @@ pub(super) fn forget(directory: &Path) -> io::Result<()> {
     }
 }
 
-/// This machine's clock, in milliseconds since 1970.
+/// Returns the system time in Unix milliseconds.
 #[must_use]
 pub fn now_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();

@@ -1,31 +1,31 @@
-//! What the node asks of a storage engine, and no more.
+//! The minimal interface that a node needs from a storage engine.
 
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow, RangeInclusive};
 use std::time::Duration;
 
-/// Longest key that an engine takes, in bytes. The journal of fjall writes the length of a key as 16 bits.
+/// Maximum key length, in bytes. fjall's journal stores the length of a key in 16 bits.
 pub const KEY_BYTES_MAX: usize = 65_535;
 
-/// Keyspaces of a node. Each is ordered by the bytes of its keys.
+/// The keyspaces of a node. Each is sorted bytewise by key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Space {
-    /// Objects: token (8 bytes, big endian) ‖ key.
+    /// Objects, keyed by their token (8 bytes, big endian) followed by their key.
     Data,
-    /// Objects held for other members.
+    /// Hints: objects stored on behalf of other members.
     Hints,
-    /// What the node remembers of itself: its ring, its moves, its births.
+    /// The node's own metadata, such as its ring, the progress of partition moves, and the actor IDs that it has reserved.
     Meta,
-    /// What it remembers of the transactions on each hash slot, under its number (2 bytes, big endian).
+    /// The transaction record of each hash slot, keyed by slot number (2 bytes, big endian).
     Slots,
 }
 
 impl Space {
-    /// All keyspaces, in the order of their numbers.
+    /// All keyspaces, in discriminant order.
     pub const ALL: [Self; 4] = [Self::Data, Self::Hints, Self::Meta, Self::Slots];
 
-    /// Name on disk.
+    /// Returns the name of the keyspace on disk.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -37,10 +37,10 @@ impl Space {
     }
 }
 
-/// One change of one key.
+/// A write or removal of one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// Stores a value, in place of the one before if there is one.
+    /// Stores a value, replacing any existing value.
     Put {
         /// Keyspace.
         space: Space,
@@ -49,7 +49,7 @@ pub enum Change {
         /// Value.
         value: Bytes,
     },
-    /// Removes a key; nothing happens if it is not there.
+    /// Removes a key. Does nothing if the key does not exist.
     Remove {
         /// Keyspace.
         space: Space,
@@ -59,7 +59,7 @@ pub enum Change {
 }
 
 impl Change {
-    /// Keyspace of the change.
+    /// Returns the keyspace that the change applies to.
     #[must_use]
     pub fn space(&self) -> Space {
         match self {
@@ -67,7 +67,7 @@ impl Change {
         }
     }
 
-    /// Key that is changed.
+    /// Returns the key that the change applies to.
     #[must_use]
     pub fn key(&self) -> &Bytes {
         match self {
@@ -75,7 +75,7 @@ impl Change {
         }
     }
 
-    /// Bytes of its key and value.
+    /// Returns the combined size of the key and the value, in bytes.
     #[must_use]
     pub fn len_bytes(&self) -> usize {
         match self {
@@ -85,14 +85,14 @@ impl Change {
     }
 }
 
-/// Part of a keyspace to read in key order.
+/// A range of keys to read in order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ScanRange {
-    /// First key that belongs to it.
+    /// Inclusive lower bound.
     pub first: Bytes,
-    /// First key behind it; `None`: it goes to the end of the keyspace.
+    /// Exclusive upper bound. `None` means the end of the keyspace.
     pub until: Option<Bytes>,
-    /// Cursor: the last key already seen. Reading goes on behind it.
+    /// Cursor: the last key that was already read. The scan resumes after it.
     pub after: Option<Bytes>,
 }
 
@@ -122,7 +122,7 @@ impl ScanRange {
         Self { first: Bytes::copy_from_slice(prefix), until, after: None }
     }
 
-    /// Between which keys to look. `None`: nothing can be there, and the range may be turned around.
+    /// Returns the bounds of the keys that remain to be read, or `None` if the range is empty. The bounds are never inverted.
     pub(super) fn bounds(&self) -> Option<(Bound<&Bytes>, Bound<&Bytes>)> {
         let seen = self.after.as_ref().filter(|after| **after >= self.first);
         let from = seen.map_or(Bound::Included(&self.first), Bound::Excluded);
@@ -131,125 +131,127 @@ impl ScanRange {
     }
 }
 
-/// What a scan found.
+/// One page of scan results.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Page {
     /// Keys and values in key order.
     pub items: Vec<(Bytes, Bytes)>,
-    /// Whether the range holds more behind them.
+    /// Whether the range has more items after these.
     pub more: bool,
 }
 
-/// Sees the key and the value of an item.
+/// A visitor that receives the key and the value of each item.
 pub type See<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
 
-/// Bounds of what an engine without a visit of its own reads at once.
+/// Page limits for the default implementation of `Engine::visit`.
 const VISIT_ITEMS: usize = 64;
 const VISIT_BYTES: usize = 64 << 10;
 
-/// Space on the disk.
+/// Free and total disk space.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DiskSpace {
-    /// Free bytes of the file system, less what the engine needs to flush its memtables and to compact.
+    /// Free bytes on the file system, minus the space that the engine needs to flush its memtables and to compact.
     pub bytes_free: u64,
     /// Size of the file system.
     pub bytes_total: u64,
 }
 
-/// How an engine uses its disk, as of about a second ago.
+/// An engine's disk usage, as measured about a second ago.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DiskUsage {
-    /// Bytes of tables, including those that a compaction is writing or has replaced.
+    /// Size of all tables, including those that a compaction is writing or has replaced.
     pub table_bytes: u64,
-    /// Bytes of journals.
+    /// Size of all journals.
     pub journal_bytes: u64,
-    /// Estimate of the bytes of tables that deleted and overwritten entries take.
+    /// Estimated space that deleted and overwritten entries occupy in tables.
     pub garbage_bytes: u64,
     /// Free bytes that new writes must leave for compaction and deletions.
     pub reserved_bytes: u64,
-    /// Number of complete shards. Zero: the data is in a single tree.
+    /// Number of complete shards. Zero means that the data is in a single tree.
     pub shards: u64,
-    /// Full compactions since the engine was opened.
+    /// Number of full compactions since the engine was opened.
     pub full_compactions: u64,
 }
 
-/// The current entries of a keyspace, or of a part of it.
+/// The amount of live data in a keyspace or a range of it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Live {
     /// Number of keys.
     pub items: u64,
-    /// Bytes of their keys and values.
+    /// Total size of the keys and values.
     pub bytes: u64,
 }
 
-/// What a node knows and its engine needs in order to free disk space. Wrong figures cost time or space, never data.
+/// Statistics and settings that the node passes to its engine for reclaiming disk space. Wrong figures cost time or space, but
+/// never lose data.
 pub struct Advice<'a> {
-    /// The entries of [`Space::Data`] in a range of tokens. Ranges consist of whole hash slots.
+    /// Returns the live data of [`Space::Data`] in a range of tokens. The range always consists of whole hash slots.
     pub data: &'a dyn Fn(RangeInclusive<u64>) -> Live,
-    /// The entries of [`Space::Hints`].
+    /// The live data of [`Space::Hints`].
     pub hints: Live,
     /// The node refuses writes when [`Engine::disk`] reports fewer free bytes than this.
     pub reserve_bytes: u64,
-    /// The store may be split into shards, which earlier releases cannot open.
+    /// Whether the store may be split into shards. Earlier releases cannot open a split store.
     pub may_split: bool,
 }
 
-/// Why an engine did not do what it was asked.
+/// An error from a storage engine.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EngineError {
-    /// The engine could not be opened. Nothing was changed but, at most, an incomplete last write dropped.
+    /// The engine could not be opened. Nothing was changed, except that an incomplete last commit may have been discarded.
     #[error("opening the storage engine in {directory}: {reason}")]
     Open {
-        /// Where.
+        /// The engine's directory.
         directory: String,
-        /// What the engine says.
+        /// The underlying error message.
         reason: String,
     },
-    /// Something that was acknowledged is missing or unreadable. What is left was not opened and not changed: it must not be
-    /// served as if it were all. The process can stay up, report it, and give the data up once others hold all of it
+    /// Acknowledged data is missing or corrupt. The remaining data was neither opened nor changed, and must not be served as if
+    /// it were complete. The process can stay up, report the corruption, and discard the data once other replicas have all of it
     /// (`DataDirectory::renew`).
     #[error("the stored data is damaged: {0}")]
     Damaged(String),
-    /// A key of no bytes or more than [`KEY_BYTES_MAX`]. Nothing was written.
+    /// A key is empty or longer than [`KEY_BYTES_MAX`]. Nothing was written.
     #[error("a key has {bytes} bytes; the storage engine takes 1 to {KEY_BYTES_MAX}")]
     KeyLength {
-        /// Its length.
+        /// The length of the key.
         bytes: usize,
     },
     /// A read failed.
     #[error("reading from the storage engine: {0}")]
     Read(String),
-    /// A commit failed; the engine takes further ones. Its changes may have been written, all or none.
+    /// A commit failed, but the engine still accepts commits. Either all of its changes were written or none.
     #[error("writing to the storage engine: {0}")]
     Commit(String),
-    /// A write to disk failed, at this commit or in the background, and the engine takes no more. The changes may
-    /// have been written, all or none: only opening it anew tells.
+    /// A disk write failed, in this commit or in the background, and the engine accepts no more commits. Either all of the
+    /// changes were written or none; only reopening the engine shows which.
     #[error("the storage engine refuses writes until it is reopened: {0}")]
     Broken(String),
-    /// The file system does not tell its free space.
+    /// The free space of the file system could not be determined.
     #[error("cannot read the free disk space: {0}")]
     Disk(String),
 }
 
 /// An ordered key-value store whose commits survive power loss.
 ///
-/// All calls block; commits for as long as the disk takes.
+/// All calls are blocking. A commit blocks until the disk has synced it.
 pub trait Engine: Send + Sync + 'static {
-    /// The value of a key.
+    /// Returns the value of a key.
     ///
     /// # Errors
     /// [`EngineError::Read`].
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError>;
 
-    /// Applies all changes, in their order, or none. Once it has returned `Ok` they survive power loss.
+    /// Applies the changes atomically and in order. They are durable once this returns `Ok`.
     ///
     /// # Errors
-    /// [`EngineError::KeyLength`]: nothing was written. [`EngineError::Commit`] and [`EngineError::Broken`]: the
-    /// changes may have been written, all or none.
+    /// After [`EngineError::KeyLength`], nothing was written. After [`EngineError::Commit`] or [`EngineError::Broken`], either
+    /// all changes were written or none.
     fn commit(&self, changes: &[Change]) -> Result<(), EngineError>;
 
-    /// Items of a range in key order, at least one if there is one, until there are `items_max` of them or their keys
-    /// and values have `bytes_max` bytes. Sees every commit that returned before the call, and of no commit a part.
+    /// Returns the items of a range in key order. Stops after `items_max` items, or once their keys and values reach `bytes_max`
+    /// bytes, but returns at least one item unless the range is empty. Sees every commit that returned before the call, and never
+    /// a partial commit.
     ///
     /// # Errors
     /// [`EngineError::Read`].
@@ -261,8 +263,8 @@ pub trait Engine: Send + Sync + 'static {
         bytes_max: usize,
     ) -> Result<Page, EngineError>;
 
-    /// Shows `see` the items of a range in key order until it breaks off, without a copy of each. Sees what
-    /// [`scan`](Engine::scan) sees.
+    /// Passes the items of a range to `see` in key order, without copying them, until `see` returns `Break`. Has the same
+    /// consistency as [`scan`](Engine::scan).
     ///
     /// # Errors
     /// [`EngineError::Read`].
@@ -282,8 +284,8 @@ pub trait Engine: Send + Sync + 'static {
         }
     }
 
-    /// A range as it is now, with every commit that returned before the call, and of no commit a part. What is committed
-    /// later does not show.
+    /// Takes a snapshot of a range. It contains every commit that returned before the call, no later commit, and never a partial
+    /// commit.
     ///
     /// # Errors
     /// [`EngineError::Read`].
@@ -292,23 +294,24 @@ pub trait Engine: Send + Sync + 'static {
         Ok(Box::new(items.into_iter().collect::<BTreeMap<_, _>>()))
     }
 
-    /// For an engine whose reads never block, how long the next one is to take on the runtime's clock. `None`: reads may wait for a disk.
+    /// Returns the simulated latency of the next read, on the runtime's clock, if the engine's reads never block. Returns `None`
+    /// if reads may block on a real disk.
     fn simulated_read_time(&self) -> Option<Duration> {
         Some(Duration::ZERO)
     }
 
-    /// With how many threads a pass over everything is fastest.
+    /// Returns the number of threads with which a full scan is fastest.
     fn scans_at_once(&self) -> usize {
         1
     }
 
-    /// Space for new writes. Cheap enough to call before every commit.
+    /// Returns the disk space available for new writes. Cheap enough to call before every commit.
     ///
     /// # Errors
     /// [`EngineError::Disk`].
     fn disk(&self) -> Result<DiskSpace, EngineError>;
 
-    /// Space for deletions, which is at least that for new writes.
+    /// Returns the disk space available for deletions, which is never less than the space for new writes.
     ///
     /// # Errors
     /// [`EngineError::Disk`].
@@ -316,15 +319,15 @@ pub trait Engine: Send + Sync + 'static {
         self.disk()
     }
 
-    /// How the disk is used. Never blocks.
+    /// Returns the disk usage. Never blocks.
     fn usage(&self) -> DiskUsage {
         DiskUsage::default()
     }
 
-    /// Informs the engine about its live data. To be called about once a second. Never blocks.
+    /// Reports the amount of live data to the engine. Call it about once a second. Never blocks.
     fn advise(&self, _advice: &Advice<'_>) {}
 
-    /// Whether the engine takes commits, as far as it knows without trying. Never blocks.
+    /// Checks that the engine is not known to be broken, without attempting a commit. Never blocks.
     ///
     /// # Errors
     /// [`EngineError::Broken`].
@@ -333,22 +336,23 @@ pub trait Engine: Send + Sync + 'static {
     }
 }
 
-/// A range of a keyspace as it was at one moment. Until it is dropped, the engine retains on disk the data that is replaced.
+/// A point-in-time snapshot of a key range. Until it is dropped, the engine retains overwritten data on disk.
 pub trait Frozen: Send + Sync {
-    /// The value that a key of the range had.
+    /// Returns the value of a key in the snapshot.
     ///
     /// # Errors
     /// [`EngineError::Read`].
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError>;
 
-    /// Shows `see` the items in key order, from the beginning or behind a key, until it breaks off.
+    /// Passes the items to `see` in key order until it returns `Break`. Starts after the key `after`, or at the beginning if that
+    /// is `None`.
     ///
     /// # Errors
     /// [`EngineError::Read`].
     fn visit(&self, after: Option<&Bytes>, see: &mut See<'_>) -> Result<(), EngineError>;
 }
 
-/// A copy, for engines in memory.
+/// In-memory engines use a full copy as their snapshot.
 impl Frozen for BTreeMap<Bytes, Bytes> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         Ok(Self::get(self, key).cloned())
@@ -361,7 +365,7 @@ impl Frozen for BTreeMap<Bytes, Bytes> {
     }
 }
 
-/// Refuses changes with keys that an engine cannot hold.
+/// Checks that every key has a length that an engine can store.
 ///
 /// # Errors
 /// [`EngineError::KeyLength`].

@@ -1,4 +1,4 @@
-//! The engine on a disk: fjall, a log-structured merge tree.
+//! The on-disk engine, built on fjall, a log-structured merge tree (LSM tree).
 
 use crate::accounting::Accounting;
 use crate::compaction::{self, Compactions};
@@ -26,23 +26,25 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
-/// Most threads that read everything at a start.
+/// Maximum number of threads for the full scan at startup.
 const SCANS_AT_ONCE_MAX: usize = 8;
-/// Smallest write buffer, whatever the options say.
+/// Minimum write buffer size, regardless of the options.
 const WRITE_BUFFER_BYTES_MIN: u64 = 1 << 20;
 
-/// Smaller values are copied out of the engine. Larger ones are returned by reference, which costs an allocation and retains the block
-/// that they were read with.
+/// Values below this size are copied out of the engine. Larger values are returned by reference, which costs an allocation and
+/// keeps their data block in memory.
 const COPY_BYTES_MAX: usize = 4096;
 
-/// Bounds of the engine's memory and disk.
+/// Limits on the engine's memory and disk usage.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FjallOptions {
     /// Size of the block cache, in bytes.
     pub cache_bytes: u64,
-    /// The unit of memory for memtables, in bytes. Flushing starts when all of them together hold three units, and commits wait at five.
+    /// Write buffer size, in bytes. Flushing starts when all memtables together reach three times this size, and commits stall at
+    /// five times.
     pub write_buffer_bytes: u64,
-    /// Size of the sealed journals above which all memtables are flushed to delete them, in bytes. Small stores have a lower limit.
+    /// Maximum total size of sealed journals, in bytes. Above it, all memtables are flushed so that the journals can be deleted.
+    /// Small stores use a lower limit.
     pub journal_bytes_max: u64,
 }
 
@@ -52,33 +54,36 @@ impl Default for FjallOptions {
     }
 }
 
-/// Called before a store takes a layout that earlier releases cannot read. If it fails, the engine is broken and not split.
+/// A callback that runs before a store switches to a layout that earlier releases cannot read. If it fails, the store is not
+/// split and the engine is marked as broken.
 pub type BeforeSplit = Box<dyn FnOnce() -> io::Result<()> + Send>;
 
-/// A store in a directory. All its trees share one journal, and a commit is one write to that journal and one `fdatasync`.
+/// A store in a directory. All its trees share one journal (write-ahead log), and a commit is one write to that journal and one
+/// `fdatasync`.
 ///
 /// The engine works around these properties of fjall 3.1:
-/// * After a failed write it accepts no more, so the node checks [`Engine::health`] and keeps the disk from filling up.
-/// * It panics on keys that it cannot store, so they are refused here.
-/// * It truncates corrupt journals and recreates missing files without an error: see `inspection`.
-/// * It compacts until the disk is full, and never to free space: see `compaction` and `reclaim`.
+/// * After a failed write, fjall rejects all further writes. The node therefore checks [`Engine::health`] and keeps the disk from
+///   filling up.
+/// * It panics on keys that it cannot store, so they are rejected here.
+/// * It silently truncates corrupt journals and recreates missing files: see `inspection`.
+/// * It compacts until the disk is full, and never compacts to free space: see `compaction` and `reclaim`.
 pub struct FjallEngine {
     store: Arc<Store>,
     accounting: Arc<Accounting>,
     compactions: Arc<Compactions>,
     has_reported_missing_space: AtomicBool,
-    /// `None`: the split has been started, or the store is read-only.
+    /// `None` once the split has started, or if the store is read-only.
     before_split: Mutex<Option<BeforeSplit>>,
 }
 
 impl FjallEngine {
     /// Opens the store in a directory, or creates it.
     ///
-    /// It contains every commit that returned `Ok`. An incomplete last commit is dropped entirely.
+    /// The store contains every commit that returned `Ok`. An incomplete last commit is discarded entirely.
     ///
     /// # Errors
-    /// [`EngineError::Damaged`] when something acknowledged is missing or unreadable, and [`EngineError::Open`] when the store
-    /// could not be opened for another reason.
+    /// [`EngineError::Damaged`] if acknowledged data is missing or corrupt, and [`EngineError::Open`] if the store cannot be
+    /// opened for another reason.
     pub fn open(directory: &Path, options: &FjallOptions) -> Result<Self, EngineError> {
         Self::try_open(directory, options).map_err(|fault| match fault {
             Fault::Damaged(what) => {
@@ -143,7 +148,7 @@ impl FjallEngine {
         Ok(store.lifecycle.spawn(Role::Maintenance, move || maintenance.run())?)
     }
 
-    /// Sets what is called before the store is split.
+    /// Sets the callback that runs before the store is split.
     #[must_use]
     pub fn before_split(self, callback: BeforeSplit) -> Self {
         if let Some(before_split) = &mut *self.before_split.lock() {
@@ -152,7 +157,7 @@ impl FjallEngine {
         self
     }
 
-    /// Whether there is no store in a directory, so that opening it creates one.
+    /// Returns whether the directory is missing or empty, in which case opening it creates a new store.
     #[must_use]
     pub fn is_absent(directory: &Path) -> bool {
         match fs::read_dir(directory) {
@@ -289,10 +294,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_crash_left_of_a_store_half_created_is_no_hindrance() {
+    fn open_succeeds_after_crash_during_store_creation() {
         let place = tempfile::tempdir().unwrap();
         let directory = place.path().join("data");
-        // What fjall makes first, and cannot make a second time.
+        // fjall creates this file first, and fails if it already exists.
         let half = place.path().join("data.new");
         fs::create_dir(&half).unwrap();
         fs::write(half.join("0.jnl"), [0; 4096]).unwrap();
@@ -304,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn large_values_and_small_ones_come_out_as_they_went_in() {
+    fn small_and_large_values_round_trip() {
         let place = tempfile::tempdir().unwrap();
         let engine = FjallEngine::open(place.path(), &FjallOptions::default()).unwrap();
         for bytes in [0, 1, COPY_BYTES_MAX - 1, COPY_BYTES_MAX, 1 << 20] {

@@ -1,7 +1,7 @@
-//! A range as it was at one moment, which may be read for hours.
+//! Long-lived snapshots of a key range, which may be read for hours.
 //!
-//! While a snapshot of fjall is open, every memtable that is flushed stays in memory. So a frozen range does not hold one. It pins the
-//! memtables and tables that its trees had at that moment, and no later ones.
+//! While a fjall snapshot is open, every flushed memtable stays in memory. A frozen range therefore does not hold a fjall
+//! snapshot. Instead, it pins only the memtables and tables that its trees had when it was created.
 
 use crate::engine::{EngineError, Frozen, ScanRange, See, Space};
 use crate::layout::Boundary;
@@ -28,7 +28,7 @@ pub(super) struct FrozenRange {
 
 impl FrozenRange {
     pub(super) fn new(store: &Arc<Store>, space: Space, range: &ScanRange) -> Self {
-        // The view keeps its versions available until they are pinned.
+        // Holding the view keeps its tree versions alive until they are pinned.
         let view = store.view();
         let (seqno, unsplit) = (view.seqno(), Boundary::START);
         let boundary = if space == Space::Data { &view.boundary } else { &unsplit };

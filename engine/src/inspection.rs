@@ -1,9 +1,9 @@
-//! Looks at the engine's files before the engine does.
+//! Checks the integrity of the engine's files before fjall opens them.
 //!
-//! What fjall does not find it takes for something that is yet to be created: it makes a new journal, and deletes keyspaces
-//! whose names it cannot look up. So what has to be there is looked for first. All journals are read at each start, as the
-//! engine does afterwards. Tables are read when the engine asks for them, block by block, with checksums; all of them are read
-//! here only if that has failed.
+//! fjall treats a missing file as one that has not been created yet: it starts a new journal, and deletes keyspaces whose names
+//! it cannot look up. So this module first checks that all required files exist. It also reads all journals at every start, as
+//! fjall does afterwards. Tables are normally verified on demand, by the checksum of each block that is read. They are read in
+//! full here only if corruption has been detected before.
 
 use super::damage::{self, Fault, failed};
 use super::journal::{Rest, read_journal};
@@ -18,26 +18,26 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::path::{Path, PathBuf};
 use xxhash_rust::xxh3::Xxh3;
 
-/// The file that fjall takes for a sign that a store was created before.
+/// The file by which fjall recognizes an existing store.
 const VERSION: &str = "version";
-/// The file with the IDs of the keyspaces of the shards.
+/// The file that lists the keyspace IDs of the shards.
 const SHARDS: &str = "shards";
-/// Keyspaces of a store of the first release: the engine's own, then those of [`Space`] in their order, but for the last.
+/// Number of keyspaces in a store of the first release: fjall's internal keyspace, followed by each [`Space`] except the last.
 const KEYSPACES_MIN: usize = Space::ALL.len();
-/// fjall begins a new journal once one has more bytes than this.
+/// fjall starts a new journal once the current one exceeds this size.
 pub(super) const SEALED_JOURNAL_BYTES_MIN: u64 = 64_000_000;
 const READ_BYTES: usize = 1 << 20;
 
-/// A last commit that was cut off. Nobody was promised what it held.
+/// An incomplete last commit. It was never acknowledged, so it is safe to discard.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct TornCommit {
     journal: PathBuf,
-    /// Where it begins.
+    /// The offset of the commit in the journal.
     pub(super) at: u64,
 }
 
 impl TornCommit {
-    /// Cuts its rest off the journal.
+    /// Truncates the journal at the start of the torn commit.
     pub(super) fn discard(&self) -> io::Result<()> {
         let file = OpenOptions::new().write(true).open(&self.journal)?;
         file.set_len(self.at)?;
@@ -45,7 +45,7 @@ impl TornCommit {
     }
 }
 
-/// Looks for damage in the engine's directory, and changes nothing. Returns a last commit that has to be discarded.
+/// Checks the engine's directory for corruption, without changing it. Returns the torn last commit, if there is one to discard.
 pub(super) fn inspect(directory: &Path) -> Result<Option<TornCommit>, Fault> {
     let version = directory.join(VERSION);
     fs::metadata(&version).map_err(failed(&version))?;
@@ -60,12 +60,12 @@ pub(super) fn inspect(directory: &Path) -> Result<Option<TornCommit>, Fault> {
     Ok(torn)
 }
 
-/// The keyspace IDs of the shards.
+/// Returns the keyspace IDs of the shards.
 pub(super) fn shard_keyspaces(directory: &Path) -> Vec<u64> {
     read_numbers(&directory.join(SHARDS)).unwrap_or_default()
 }
 
-/// Makes the keyspaces of new shards durable, and records that every later start must find them.
+/// Makes the keyspaces of new shards durable, and records their IDs so that every later start requires them.
 pub(super) fn require_keyspaces(directory: &Path, shards: impl Iterator<Item = u64>) -> io::Result<()> {
     File::open(directory.join("keyspaces"))?.sync_all()?;
     let mut file = File::create(directory.join(SHARDS))?;
@@ -74,7 +74,7 @@ pub(super) fn require_keyspaces(directory: &Path, shards: impl Iterator<Item = u
     File::open(directory)?.sync_all()
 }
 
-/// Numbers of the journals in a directory, the oldest first.
+/// Returns the numbers of the journals in a directory, oldest first.
 pub(super) fn journals(directory: &Path) -> Result<Vec<u64>, Fault> {
     let mut numbers = numbered(directory, Some("jnl"))?;
     numbers.sort_unstable();
@@ -85,7 +85,7 @@ fn inspect_journals(directory: &Path, synced: Option<Synced>) -> Result<Option<T
     let path = |number: u64| directory.join(format!("{number}.jnl"));
     let missing = |number: u64| Fault::Damaged(format!("the journal {} is missing", path(number).display()));
     let numbers = journals(directory)?;
-    // The engine deletes the oldest ones, and never the newest.
+    // fjall deletes journals oldest first and never deletes the newest, so at least one must exist and there must be no gaps.
     let newest = *numbers.last().ok_or_else(|| missing(synced.map_or(0, |synced| synced.journal)))?;
     if let Some(gap) = numbers.windows(2).find(|pair| pair[0] + 1 != pair[1]) {
         return Err(missing(gap[0] + 1));
@@ -122,7 +122,8 @@ fn inspect_journals(directory: &Path, synced: Option<Synced>) -> Result<Option<T
     Ok(torn)
 }
 
-/// Reads the list of tables of each keyspace. The shards must exist, and with `all`, so must every [`Space`].
+/// Reads the manifest of each keyspace, and checks that its tables exist. The shards are required. If `all` is set, so is every
+/// [`Space`].
 fn inspect_keyspaces(directory: &Path, all: bool, shards: &[u64]) -> Result<Vec<(PathBuf, Table)>, Fault> {
     let required = if all { KEYSPACES_MIN + 1 } else { KEYSPACES_MIN };
     let required =
@@ -140,14 +141,14 @@ fn inspect_keyspaces(directory: &Path, all: bool, shards: &[u64]) -> Result<Vec<
     Ok(tables)
 }
 
-/// Directories of the keyspaces, but for those that a crash has left half created: the engine creates them anew.
+/// Returns the directories of the keyspaces. Skips those that a crash left partially created, because fjall recreates them.
 pub(super) fn keyspaces(directory: &Path) -> Result<Vec<PathBuf>, Fault> {
     let has_tables = |path: &Path| fs::read_dir(path.join("tables")).is_ok_and(|mut files| files.next().is_some());
     let paths = numbered(directory, None)?.into_iter().map(|number| directory.join(number.to_string()));
     Ok(paths.filter(|path| path.join("current").exists() || has_tables(path)).collect())
 }
 
-/// Compares tables with their checksums, those first that are named in `suspected`.
+/// Verifies the checksums of the tables, starting with those that `suspected` mentions.
 fn read_tables(mut tables: Vec<(PathBuf, Table)>, suspected: &str) -> Result<(), Fault> {
     tables.sort_by_key(|(path, _)| !suspected.contains(&format!("{} ", path.display())));
     for (path, table) in tables {
@@ -170,10 +171,11 @@ fn checksum(path: &Path) -> io::Result<u128> {
     }
 }
 
-/// Opens a file so that it is read from the disk. After a failed flush the page cache may hold what the disk does not.
+/// Opens a file and evicts it from the page cache, so that reads come from the disk. After a failed sync, the page cache may
+/// contain data that the disk does not.
 fn open_on_disk(path: &Path) -> io::Result<File> {
     let file = File::open(path)?;
-    // Only pages without changes can be dropped. What cannot be written now is no longer taken for changed.
+    // Only clean pages can be evicted. After this sync, even pages that could not be written are marked clean.
     if let Err(error) = file.sync_data() {
         tracing::warn!(path = %path.display(), %error, "cannot flush a file before reading it");
     }
@@ -181,7 +183,7 @@ fn open_on_disk(path: &Path) -> io::Result<File> {
     Ok(file)
 }
 
-/// Numbers that are names of files with this extension.
+/// Returns the numbers of the entries in a directory that have a numeric name and this extension.
 fn numbered(directory: &Path, extension: Option<&str>) -> Result<Vec<u64>, Fault> {
     let entries =
         fs::read_dir(directory).and_then(Iterator::collect::<io::Result<Vec<_>>>).map_err(failed(directory))?;

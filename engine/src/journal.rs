@@ -1,52 +1,54 @@
-//! Reads a journal of the engine and tells a commit that was cut off from damage.
+//! Parses a fjall journal (write-ahead log), and distinguishes a torn last commit from corruption.
 //!
-//! fjall cuts a journal off at the first spot that it cannot read. That is right for a last commit that a power failure has
-//! interrupted; otherwise everything behind is lost. The two differ: each commit is flushed before the next one is written,
-//! so only the last can be incomplete, and a whole commit behind an unreadable spot proves that something acknowledged is
-//! missing.
+//! fjall truncates a journal at the first offset that it cannot parse. That is correct for a last commit that was interrupted by
+//! a power failure, but otherwise it loses all later commits. The two cases can be told apart: each commit is synced before the
+//! next is written, so only the last can be incomplete. A complete commit after an unreadable region therefore proves that
+//! acknowledged data is missing.
 //!
-//! A journal is a row of commits, and zeros made in advance. A commit is a start (tag, number of items, sequence number), its
-//! items, and an end (tag, XXH3 of the items as written, magic). Numbers are little endian.
+//! A journal is a sequence of commits, followed by preallocated zeros. A commit consists of a start marker (tag, number of items,
+//! sequence number), its items, and an end marker (tag, XXH3 of the encoded items, magic). Numbers are little endian.
 
 use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom};
 use xxhash_rust::xxh3::Xxh3;
 
-/// Read at once. Reading takes three times as much memory.
+/// Size of each read buffer. Parsing a journal uses three such buffers.
 const READ_BYTES: usize = 1 << 20;
-/// A start, and the tag of the first item.
+/// Length of a start marker plus the tag of the first item.
 const START_BYTES: usize = 1 + 4 + 8 + 1;
-/// Commits of one journal are closer to each other than this. Rules out nearly all of what only looks like one.
+/// The sequence numbers of consecutive commits differ by less than this. The check rules out nearly all bytes that only resemble
+/// a commit.
 const SEQNO_STEP_MAX: u64 = 1 << 32;
-/// Most bytes looked at in vain for a whole commit. Only bytes made up to look like many commits come near.
+/// Maximum number of bytes to parse in failed attempts to find a complete commit. Only data that is crafted to resemble many
+/// commits comes close.
 const TRIED_BYTES_MAX: u64 = 8 << 30;
 
-/// What a journal holds.
+/// The result of parsing a journal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Journal {
-    /// Bytes of the whole commits that it begins with.
+    /// Length of the valid prefix, which consists of complete commits.
     pub(super) sound_bytes: u64,
-    /// Sequence number of the last of them, or of the last one before this journal.
+    /// Sequence number of the last commit in the valid prefix or, if that is empty, of the last commit before this journal.
     pub(super) last_seqno: Option<u64>,
-    /// What is behind them.
+    /// The contents after the valid prefix.
     pub(super) rest: Rest,
 }
 
-/// What a journal holds behind the whole commits that it begins with.
+/// The contents of a journal after its valid prefix.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Rest {
-    /// Nothing but zeros.
+    /// Only zeros.
     Nothing,
-    /// Something that is no whole commit. In the newest journal, a commit that was cut off.
+    /// Data that contains no complete commit. In the newest journal, this is a torn commit.
     Torn,
-    /// A whole commit at this place, behind something unreadable or out of its order.
+    /// A complete commit at this offset, which follows an unreadable region or is out of order.
     Commit(u64),
 }
 
-/// Reads a journal from its beginning. `before`: the sequence number of the last commit of the journal before it; they only
-/// grow.
+/// Parses a journal from the beginning. `before` is the sequence number of the last commit in the previous journal; sequence
+/// numbers must increase.
 ///
 /// # Errors
-/// Those of the source, but for its end.
+/// Fails if reading from `source` fails. Reaching its end is not an error.
 pub(super) fn read_journal(source: impl Read + Seek, before: Option<u64>) -> io::Result<Journal> {
     let mut reader = BufReader::with_capacity(READ_BYTES, source);
     let (mut sound_bytes, mut last_seqno) = (0, before);
@@ -65,7 +67,7 @@ struct Commit {
     bytes: u64,
 }
 
-/// The commit that begins here, if it is whole.
+/// Parses the commit at the current position. Returns `None` unless it is complete and valid.
 fn read_commit(reader: &mut impl BufRead) -> io::Result<Option<Commit>> {
     let Some([1, start @ ..]) = read_array::<13>(reader)? else { return Ok(None) };
     let (items, seqno) = (number(&start[..4]), number(&start[4..]));
@@ -81,25 +83,26 @@ fn read_commit(reader: &mut impl BufRead) -> io::Result<Option<Commit>> {
     Ok(whole.then_some(Commit { seqno, bytes: bytes + 13 }))
 }
 
-/// Length of the item that begins here, if there is one.
+/// Parses the item at the current position, and returns its length. Returns `None` if there is no complete item.
 fn read_item(reader: &mut impl BufRead, hash: &mut Xxh3) -> io::Result<Option<u64>> {
     let Some([tag]) = read_array::<1>(reader)? else { return Ok(None) };
     hash.update(&[tag]);
     match tag {
-        // Type, compression, keyspace, and the lengths of the key, of the value, and of the value as written.
+        // A write. Its header has the type, the compression, the keyspace, and the lengths of the key, the value and the encoded
+        // value.
         2 => {
             let Some(header) = read_array::<20>(reader)? else { return Ok(None) };
             hash.update(&header);
             let bytes = number(&header[10..12]) + number(&header[16..20]);
             Ok(read_into(reader, hash, bytes)?.then_some(21 + bytes))
         }
-        // A keyspace was emptied.
+        // A keyspace was cleared.
         4 => Ok(read_into(reader, hash, 8)?.then_some(9)),
         _ => Ok(None),
     }
 }
 
-/// Reads so many bytes; `false`: there are not as many.
+/// Reads `bytes` bytes into the hash. Returns `false` if the input ends first.
 fn read_into(reader: &mut impl BufRead, hash: &mut Xxh3, mut bytes: u64) -> io::Result<bool> {
     while bytes > 0 {
         let buffer = reader.fill_buf()?;
@@ -114,14 +117,14 @@ fn read_into(reader: &mut impl BufRead, hash: &mut Xxh3, mut bytes: u64) -> io::
     Ok(true)
 }
 
-/// Looks for a whole commit from the first place on where the next one does not begin.
+/// Searches for a complete commit, starting at `from`, the end of the valid prefix.
 fn read_rest<R: Read + Seek>(reader: &mut BufReader<R>, from: u64, last: Option<u64>) -> io::Result<Rest> {
     let (zeros, mut window) = (vec![0; READ_BYTES], vec![0; READ_BYTES]);
     let (mut at, mut rest, mut tried_bytes) = (from, Rest::Nothing, 0);
     loop {
         reader.seek(SeekFrom::Start(at))?;
         let length = read_up_to(reader, &mut window)?;
-        // Compared as a whole, since most journals end in many zeros.
+        // Compare the whole window first, because most journals end in a long run of zeros.
         if window[..length] != zeros[..length] {
             rest = Rest::Torn;
             let starts = window[..length].windows(START_BYTES).enumerate();
@@ -142,7 +145,7 @@ fn read_rest<R: Read + Seek>(reader: &mut BufReader<R>, from: u64, last: Option<
     }
 }
 
-/// Whether a commit near this sequence number may begin with these bytes.
+/// Returns whether these bytes could start a commit whose sequence number is close to `near`.
 fn may_start(bytes: &[u8], near: u64) -> bool {
     bytes[0] == 1 && matches!(bytes[13], 2 | 4) && number(&bytes[5..13]).abs_diff(near) < SEQNO_STEP_MAX
 }
@@ -174,7 +177,7 @@ mod tests {
     use super::*;
     use std::io::Cursor;
 
-    /// A commit of a value of so many bytes, which are those of its number.
+    /// Encodes a commit with one value, which repeats the low byte of `seqno`.
     fn commit(seqno: u64, value_bytes: u32) -> Vec<u8> {
         let mut item = vec![2, 0, 0];
         item.extend(1u64.to_le_bytes());
@@ -195,7 +198,7 @@ mod tests {
         read_journal(Cursor::new(bytes), None).unwrap()
     }
 
-    /// Commits 10, 20, … and where each ends.
+    /// Returns a journal with the commits 10, 20, …, and the end offset of each.
     fn journal(commits: u64, value_bytes: u32) -> (Vec<u8>, Vec<usize>) {
         let mut bytes = Vec::new();
         let ends = (1..=commits).map(|number| {
@@ -207,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sound_journal_may_end_in_zeros() {
+    fn valid_journal_may_end_in_zeros() {
         let (mut bytes, ends) = journal(5, 1000);
         let sound = Journal { sound_bytes: ends[4] as u64, last_seqno: Some(50), rest: Rest::Nothing };
         assert_eq!(read(&bytes), sound);
@@ -217,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn a_commit_cut_off_anywhere_is_torn_and_no_damage() {
+    fn last_commit_truncated_at_any_offset_is_torn_not_corrupt() {
         let (bytes, ends) = journal(3, 10_000);
         let torn = Journal { sound_bytes: ends[1] as u64, last_seqno: Some(20), rest: Rest::Torn };
         for length in [ends[1] + 1, ends[1] + 13, ends[1] + 5000, ends[2] - 13, ends[2] - 1] {
@@ -227,7 +230,7 @@ mod tests {
                 assert_eq!(read(&cut), torn, "cut off at {length}, {zeros} zeros behind");
             }
         }
-        // Pages reach the disk in any order: the first one may be missing, or one in the midst.
+        // Pages reach the disk in any order, so the first page or one in the middle may be missing.
         for hole in [ends[1]..ends[1] + 4096, ends[1] + 100..ends[1] + 200] {
             let mut holed = bytes.clone();
             holed[hole].fill(0);
@@ -236,8 +239,8 @@ mod tests {
     }
 
     #[test]
-    fn a_whole_commit_behind_an_unreadable_spot_is_found() {
-        // Commits longer than what is read at once, and many short ones in a page.
+    fn complete_commit_after_unreadable_region_is_detected() {
+        // Test both commits that exceed the read buffer and many short commits per page.
         for (value_bytes, commits) in [(2_500_000, 4), (100, 400)] {
             let (bytes, ends) = journal(commits, value_bytes);
             let (first, last) = (ends[0], ends[ends.len() - 1]);
@@ -259,10 +262,11 @@ mod tests {
     }
 
     #[test]
-    fn a_commit_out_of_its_order_is_found() {
+    fn out_of_order_commit_is_detected() {
         let (bytes, ends) = journal(3, 100);
         let at = ends[1] as u64;
-        // A page of an older journal; and a number, which no checksum covers, that became lower or higher.
+        // Three cases: a page from an older journal, and a sequence number (which no checksum covers) that is too low or too
+        // high.
         let mut older = bytes.clone();
         older[ends[1]..].copy_from_slice(&commit(15, 100));
         let (mut lower, mut higher) = (bytes.clone(), bytes.clone());
@@ -275,7 +279,7 @@ mod tests {
         assert_eq!(behind, Journal { sound_bytes: 0, last_seqno: Some(30), rest: Rest::Commit(0) });
     }
 
-    /// Whatever a journal holds, its beginning is sound by itself, and memory is bounded.
+    /// For any input, the valid prefix is a valid journal by itself, and memory usage is bounded.
     #[test]
     fn any_journal_is_read() {
         let (bytes, ends) = journal(40, 60);

@@ -1,7 +1,8 @@
-//! Which commit was flushed last, written down beside the journals.
+//! Records the last synced commit in a file next to the journals.
 //!
-//! A journal does not show that its end is missing, nor a directory that its newest journal is. So each commit is noted once
-//! it is on the disk. The note itself is not flushed: it costs little, and whatever of it survives was true before.
+//! Without this record, the loss of a journal's tail, or of the newest journal, would be undetectable. So each commit is recorded
+//! once it is durable. The record itself is not synced, which keeps it cheap. That is safe because an outdated record is still
+//! true.
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -13,7 +14,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 const FILE: &str = "synced";
 
-/// A journal holds a flushed commit of this sequence number, or of a higher one.
+/// States that a journal contains a synced commit with this sequence number or a higher one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Synced {
     /// Number of the journal.
@@ -23,14 +24,16 @@ pub(super) struct Synced {
 }
 
 impl Synced {
-    /// What was noted in the engine's directory. `None`: nothing that can be read, as in a store of an earlier release.
+    /// Reads the record from the engine's directory. Returns `None` if it is missing or unreadable, as in a store of an earlier
+    /// release.
     pub(super) fn read(directory: &Path) -> Option<Self> {
         let [journal, seqno] = read_numbers(&directory.join(FILE))?.try_into().ok()?;
         Some(Self { journal, seqno })
     }
 }
 
-/// Reads numbers that were [written](encode_numbers) with a checksum.
+/// Reads a file of numbers that were [encoded](encode_numbers) with a checksum. Returns `None` if it is unreadable or the
+/// checksum is wrong.
 pub(super) fn read_numbers(path: &Path) -> Option<Vec<u64>> {
     let bytes = fs::read(path).ok()?;
     let (numbers, checksum) = bytes.split_last_chunk()?;
@@ -39,22 +42,22 @@ pub(super) fn read_numbers(path: &Path) -> Option<Vec<u64>> {
     is_whole.then(|| chunks.iter().copied().map(u64::from_le_bytes).collect())
 }
 
-/// Numbers with a checksum, as bytes.
+/// Encodes numbers, followed by their checksum.
 pub(super) fn encode_numbers(numbers: &[u64]) -> Vec<u8> {
     let mut bytes: Vec<u8> = numbers.iter().flat_map(|number| number.to_le_bytes()).collect();
     bytes.extend(xxh3_64(&bytes).to_le_bytes());
     bytes
 }
 
-/// Records commits.
+/// Records durable commits.
 #[derive(Debug)]
 pub(super) struct LastSync {
     directory: PathBuf,
-    /// `None`: there was no room for it. Without notes only less damage is found.
+    /// `None` if the file could not be opened, as on a full disk. The only consequence is that less corruption is detected.
     file: Option<File>,
-    /// The newest journal, as far as is known.
+    /// The number of the newest known journal.
     journal: AtomicU64,
-    /// By journal and keyspace ID, the ID of the memtable that has the last commit.
+    /// For each journal and keyspace ID, the ID of the memtable that contains the last commit.
     commits: Mutex<BTreeMap<(u64, u64), u64>>,
 }
 
@@ -65,22 +68,24 @@ impl LastSync {
         Self { directory: directory.to_owned(), file: file.ok(), journal, commits }
     }
 
-    /// The journal that a commit which begins now goes to, or an older one than that.
+    /// Returns a lower bound for the number of the journal that the next commit will be written to.
     pub(super) fn journal(&self) -> u64 {
         self.journal.load(Ordering::Acquire)
     }
 
-    /// The memtable of a keyspace that is known to have a commit of the oldest journal.
+    /// Returns the ID of a keyspace's memtable that is known to contain a commit from the oldest journal.
     pub(super) fn memtable(&self, oldest_journal: u64, keyspace: u64) -> Option<u64> {
         let mut commits = self.commits.lock();
         commits.retain(|(journal, _), _| *journal >= oldest_journal);
         commits.get(&(oldest_journal, keyspace)).copied()
     }
 
-    /// Records that a commit is durable. `journal` is the result of [`journal`](Self::journal) before the commit, and `seqno` the next
-    /// sequence number at that time. `memtables` has the ID of each keyspace that it wrote to, and of that keyspace's memtable.
+    /// Records that a commit is durable. `journal` is the result of [`journal`](Self::journal) before the commit, and `seqno` is
+    /// the next sequence number at that time. `memtables` has a pair of keyspace ID and memtable ID for each keyspace that the
+    /// commit wrote to.
     pub(super) fn record(&self, journal: u64, seqno: u64, memtables: impl IntoIterator<Item = (u64, u64)>) {
-        // The engine makes the next journal before it writes to it. If there is one, the commit may be in either.
+        // fjall creates the next journal before writing to it. If it exists, the commit may be in either journal, so it is not
+        // recorded.
         if self.directory.join(format!("{}.jnl", journal + 1)).exists() {
             self.journal.fetch_max(journal + 1, Ordering::AcqRel);
             return;
@@ -99,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_commit_is_noted_unless_the_next_journal_may_have_it() {
+    fn commit_is_recorded_unless_it_may_be_in_the_next_journal() {
         let place = tempfile::tempdir().unwrap();
         let noted = || Synced::read(place.path());
         assert_eq!(noted(), None);

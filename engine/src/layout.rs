@@ -1,7 +1,7 @@
-//! Which tree stores a key of [`Space::Data`](crate::Space::Data).
+//! Maps each key of [`Space::Data`](crate::Space::Data) to the tree that stores it.
 //!
-//! A store starts with a single tree, which every release can open. It is later split into [`SHARDS`] trees, chosen by the top bits of
-//! a key's token. The split advances in key order, so one key, the [`Boundary`], describes the layout at any moment.
+//! A store starts with a single tree, which every release can open. It is later split into [`SHARDS`] trees, chosen by the top
+//! bits of a key's token. The split advances in key order, so one key, the [`Boundary`], describes the layout at any moment.
 
 use crate::engine::ScanRange;
 use bytes::Bytes;
@@ -11,7 +11,8 @@ use std::ops::RangeInclusive;
 pub(super) const SHARDS: usize = 1 << SHARD_BITS;
 const SHARD_BITS: u32 = 4;
 
-/// Key in [`Space::Meta`](crate::Space::Meta) of the encoded boundary. A store without it has no data in shards.
+/// The key in [`Space::Meta`](crate::Space::Meta) that stores the encoded boundary. A store without this key has no data in
+/// shards.
 pub(super) const BOUNDARY_KEY: &[u8] = b"shards";
 
 /// How far the split has advanced.
@@ -27,7 +28,7 @@ impl Boundary {
     /// No key is in a shard.
     pub(super) const START: Self = Self::At(Bytes::new());
 
-    /// The shard that stores a key. `None`: the single tree stores it.
+    /// Returns the shard that stores a key, or `None` if the key is still in the single tree.
     pub(super) fn shard_of(&self, key: &[u8]) -> Option<usize> {
         let is_moved = match self {
             Self::At(boundary) => key < boundary.as_ref(),
@@ -36,7 +37,7 @@ impl Boundary {
         is_moved.then(|| shard(key))
     }
 
-    /// Number of shards whose whole range has been moved.
+    /// Returns the number of shards whose whole range has been moved.
     pub(super) fn complete_shards(&self) -> usize {
         match self {
             Self::At(boundary) => shard(boundary),
@@ -66,7 +67,7 @@ impl Boundary {
         in_shards.chain(in_single_tree).filter(|(_, part)| part.bounds().is_some())
     }
 
-    /// The value stored under [`BOUNDARY_KEY`]: 0 followed by the key, or 1 for the end.
+    /// Encodes the boundary for [`BOUNDARY_KEY`]: the byte 0 followed by the key, or the byte 1 for `End`.
     pub(super) fn encode(&self) -> Bytes {
         match self {
             Self::At(boundary) => [&[0], boundary.as_ref()].concat().into(),
@@ -84,13 +85,13 @@ impl Boundary {
     }
 }
 
-/// The tokens of a shard.
+/// Returns the token range of a shard.
 pub(super) fn tokens(shard: usize) -> RangeInclusive<u64> {
     let first = (shard as u64) << (u64::BITS - SHARD_BITS);
     first..=first | u64::MAX >> SHARD_BITS
 }
 
-/// A key outside the range of a shard, so that no read finds it there.
+/// Returns a key outside a shard's range. Reads never look for that key in the shard.
 pub(super) fn foreign_key(shard: usize) -> &'static [u8] {
     if shard == 0 { &[u8::MAX] } else { &[0] }
 }
@@ -99,7 +100,7 @@ fn shard(key: &[u8]) -> usize {
     key.first().map_or(0, |byte| usize::from(byte >> (u8::BITS - SHARD_BITS)))
 }
 
-/// The lowest key of a shard.
+/// Returns the lowest key of a shard.
 fn first_key(shard: usize) -> Bytes {
     static FIRST_BYTES: [u8; SHARDS] =
         [0x00, 0x10, 0x20, 0x30, 0x40, 0x50, 0x60, 0x70, 0x80, 0x90, 0xa0, 0xb0, 0xc0, 0xd0, 0xe0, 0xf0];
@@ -118,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_of_a_range_contain_each_key_once_in_the_tree_that_stores_it() {
+    fn divided_range_has_each_key_once_in_the_tree_that_stores_it() {
         let optional = || keys().into_iter().map(Some).chain([None]);
         let boundaries = keys().into_iter().map(Boundary::At).chain([Boundary::START, Boundary::End]);
         let contains = |range: &ScanRange, key| range.bounds().is_some_and(|bounds| bounds.contains(&key));

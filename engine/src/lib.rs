@@ -1,15 +1,15 @@
-//! The storage engine of a node: fjall 3.1 behind the trait [`Engine`]. [`FjallEngine`] stores data on a disk, and [`MemoryEngine`]
-//! serves tests and the simulation.
+//! The storage engine of a node: fjall 3.1 behind the trait [`Engine`]. [`FjallEngine`] stores data on disk, and [`MemoryEngine`]
+//! is for tests and the simulation.
 //!
-//! | modules | job |
+//! | modules | purpose |
 //! |---|---|
-//! | `open`, `store`, `tree`, `layout` | the trees of a store, and which of them has a key |
+//! | `open`, `store`, `tree`, `layout` | the LSM trees of a store, and the mapping of keys to trees |
 //! | `maintenance`, `compaction`, `split`, `lifecycle` | background threads |
-//! | `accounting`, `reclaim`, `room` | dividing and freeing disk space |
+//! | `accounting`, `reclaim`, `room` | budgeting and reclaiming disk space |
 //! | `inspection`, `journal`, `manifest`, `last_sync`, `needed_journal`, `damage` | detecting corruption and missing files |
 //!
-//! The versions of fjall and lsm-tree are pinned: `journal`, `manifest` and `tree` parse their files, and the background threads call
-//! functions outside their documented interface. Review those first when upgrading.
+//! The versions of fjall and lsm-tree are pinned: `journal`, `manifest` and `tree` parse their files, and the background threads
+//! call functions outside their documented interface. Review those first when upgrading.
 
 mod accounting;
 mod compaction;

@@ -1,4 +1,4 @@
-//! The background threads of a store: starting, waking and stopping them, and what their failure means.
+//! Starts, wakes and stops the background threads of a store, and handles their failures.
 
 use crate::damage::{self, is_damage};
 use crate::engine::EngineError;
@@ -10,7 +10,7 @@ use std::sync::{Arc, OnceLock};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-/// What a background thread does.
+/// The kind of a background thread.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Role {
     Maintenance,
@@ -18,7 +18,7 @@ pub(super) enum Role {
     Splitter,
 }
 
-/// Whether a store is running, closing or broken.
+/// Tracks whether a store is running, closing or broken.
 pub(super) struct Lifecycle {
     directory: PathBuf,
     broken: AtomicBool,
@@ -39,7 +39,7 @@ impl Lifecycle {
         })
     }
 
-    /// Starts a thread. If it fails or panics, the store is broken.
+    /// Starts a background thread. If it fails or panics, the store is marked as broken.
     pub(super) fn spawn(
         self: &Arc<Self>,
         role: Role,
@@ -63,7 +63,7 @@ impl Lifecycle {
         Ok(())
     }
 
-    /// Marks the store as broken. With `may_be_corrupt`, the next start verifies all tables.
+    /// Marks the store as broken. If `may_be_corrupt` is set, the next start verifies all tables.
     pub(super) fn fail(&self, reason: &str, may_be_corrupt: bool) {
         if self.set_broken() {
             tracing::error!("the storage engine must be reopened: {reason}");
@@ -82,7 +82,7 @@ impl Lifecycle {
         self.broken.load(Relaxed)
     }
 
-    /// Whether background work should continue.
+    /// Returns whether background work should continue.
     pub(super) fn is_running(&self) -> bool {
         !self.is_broken() && self.closed_at.get().is_none()
     }
@@ -96,7 +96,7 @@ impl Lifecycle {
         }
     }
 
-    /// How long ago [`close`](Self::close) was called.
+    /// Returns the time since [`close`](Self::close) was called, or `None` if it has not been called.
     pub(super) fn closing_for(&self) -> Option<Duration> {
         self.closed_at.get().map(Instant::elapsed)
     }

@@ -14,28 +14,29 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Most bytes committed between two [releases](Store::release), which start new journals and let flushes drop overwritten values.
+/// Maximum number of bytes committed between two calls of [`release`](Store::release), which starts new journals and lets flushes
+/// drop overwritten values.
 const RELEASE_BYTES_MAX: u64 = 16 << 20;
 /// All memtables are flushed when a sealed journal has been the oldest for this long, so that idle trees do not retain journals.
 const JOURNAL_AGE_MAX: Duration = Duration::from_secs(30);
-/// The limit on that time while the journals are too large or the disk is full.
+/// Replaces `JOURNAL_AGE_MAX` while the journals are too large or the disk is full.
 const JOURNAL_AGE_MAX_WHEN_SHORT: Duration = Duration::from_secs(2);
-/// Sealed journals may take one part in this many of what the tables take.
+/// The total size of sealed journals is limited to the total size of tables divided by this.
 const JOURNALS_DIVISOR: u64 = 12;
-/// Space beyond the need of compactions at which a read-only store asks to be reopened.
+/// A read-only store asks to be reopened once the disk has this much more free space than compaction needs.
 const REOPEN_BYTES: u64 = 64 << 20;
 
-/// The state of the thread.
+/// The state of the maintenance thread.
 pub(super) struct Maintenance {
     store: Arc<Store>,
     compactions: Arc<Compactions>,
     accounting: Arc<Accounting>,
     journal_bytes_max: u64,
-    /// Set if the store was opened without background work, because the disk lacked this much free space.
+    /// If the store was opened read-only, without background work: the free space that it would have needed.
     read_only_below_bytes: Option<u64>,
-    /// The store's committed bytes at the last release.
+    /// The store's `committed_bytes` at the last call of `Store::release`.
     released_at_bytes: u64,
-    /// The oldest sealed journal, and since when it has been the oldest.
+    /// The number of the oldest sealed journal, and the time at which it became the oldest.
     oldest_journal: Option<(u64, Instant)>,
 }
 
@@ -59,7 +60,7 @@ impl Maintenance {
         }
     }
 
-    /// The body of the thread.
+    /// The main loop of the maintenance thread.
     pub(super) fn run(mut self) -> Result<(), fjall::Error> {
         let mut checked_at = Instant::now();
         while self.store.lifecycle.is_running() {
@@ -96,9 +97,10 @@ impl Maintenance {
 
     fn check(&mut self) -> Result<(), fjall::Error> {
         let (store, free_bytes) = (self.store.clone(), free_bytes(&self.store.directory).unwrap_or(u64::MAX));
-        // Every commit has flushed the journal's buffer, so this writes nothing. It fails if a worker of fjall has failed.
+        // Every commit flushes the journal's buffer, so this writes nothing. It is a health check: it fails if a fjall worker has
+        // failed.
         if let Err(error) = store.database.persist(PersistMode::Buffer) {
-            // With space on the disk, the cause may be an unreadable table.
+            // If the disk is not full, the cause may be a corrupt table.
             let reason = format!("background work failed with {free_bytes} bytes free on the disk: {error}");
             store.lifecycle.fail(&reason, free_bytes >= 2 * KEPT_FREE_BYTES);
             return Ok(());
@@ -138,7 +140,7 @@ impl Maintenance {
         // Under heavy load no journal stays the oldest for long, so their size must also trigger an eviction.
         let is_far_over = sealed_bytes > bytes_max + inspection::SEALED_JOURNAL_BYTES_MIN;
         let trees: Vec<&Tree> = self.store.managed_trees().collect();
-        // Each eviction adds a run to every tree.
+        // Each eviction adds a level 0 run to every tree, so it is skipped while compaction is behind, unless the disk is full.
         let is_behind = writable_bytes > 0 && trees.iter().any(|tree| tree.is_behind());
         if !(is_old || is_far_over) || is_behind || !trees.iter().all(|tree| accepts_flush(tree)) {
             return Ok(false);
@@ -151,7 +153,7 @@ impl Maintenance {
         Ok(true)
     }
 
-    /// Records the oldest journal while the engine needs it, so that the next start detects its loss.
+    /// Records the oldest journal while fjall still needs it, so that the next start can detect its loss.
     fn record_needed_journal(&self) {
         let Store { directory, last_sync, .. } = &*self.store;
         let Some(&journal) = inspection::journals(directory).unwrap_or_default().first() else { return };
@@ -159,18 +161,19 @@ impl Maintenance {
         let recorded = NeededJournal::read(directory).filter(|recorded| recorded.journal == journal);
         let mut needed = NeededJournal::new(journal, self.store.space(Space::Slots).id());
         for tree in self.store.managed_trees() {
-            // The version first: if a flush replaces it meanwhile, the record has no effect.
+            // Read the version first: if a flush replaces it concurrently, the recorded version is obsolete and has no effect.
             let version = tree.version();
             let is_recorded =
                 recorded.as_ref().is_some_and(|recorded| recorded.version(tree.id()) == Some(version));
-            // The tables cannot show whether a commit was flushed: compaction may have dropped all its entries.
+            // Use the memtable ID, because tables cannot show whether a commit was flushed: compaction may have dropped all its
+            // entries.
             if is_recorded
                 || last_sync.memtable(journal, tree.id()) == Some(tree.keyspace.tree.active_memtable().id())
             {
                 needed.add(tree.id(), version);
             }
         }
-        // Checked last: fjall cannot have deleted the journal while the versions were read.
+        // Check last that the journal exists, which proves that fjall did not delete it while the versions were read.
         if !needed.is_empty()
             && recorded.as_ref() != Some(&needed)
             && directory.join(format!("{journal}.jnl")).exists()

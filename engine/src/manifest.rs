@@ -1,7 +1,7 @@
-//! The engine's lists of tables, one for each keyspace.
+//! Parses fjall's manifests. Each keyspace has one, which lists its tables.
 //!
-//! In a keyspace's directory, `current` has the number of the newest list and its checksum; the list, `v7` for example, has the
-//! checksum of each table's file. fjall 3 writes these checksums and compares none of them.
+//! In a keyspace's directory, the file `current` contains the number and the checksum of the newest manifest. The manifest, for
+//! example `v7`, contains the checksum of each table file. fjall 3 writes these checksums but never verifies them.
 
 use super::damage::{Fault, failed};
 use bytes::Buf;
@@ -9,21 +9,22 @@ use std::fs;
 use std::path::Path;
 use xxhash_rust::xxh3::xxh3_128;
 
-/// Length of an archive's trailer: magic, version, kind of checksum, checksum of the table of contents, its place and length.
+/// Length of the trailer of a manifest, which is an archive of named sections: magic, version, checksum type, and the checksum,
+/// offset and length of the table of contents.
 const TRAILER_BYTES: usize = 4 + 1 + 1 + 16 + 8 + 8;
 
-/// A table's file.
+/// A table file, as listed in a manifest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Table {
-    /// Its name.
+    /// The table's ID, which is also its file name.
     pub(super) id: u64,
-    /// Its level: tables of one are merged into the next.
+    /// The table's level in the LSM tree.
     pub(super) level: u8,
-    /// XXH3 of the whole file, in 128 bits.
+    /// The 128-bit XXH3 of the whole file.
     pub(super) checksum: u128,
 }
 
-/// Number and checksum of a keyspace's newest list. Each list has a higher number than the one before.
+/// Returns the number and the checksum of a keyspace's newest manifest. Each manifest has a higher number than its predecessor.
 pub(super) fn newest_list(keyspace: &Path) -> Result<(u64, u128), Fault> {
     let path = keyspace.join("current");
     let current = fs::read(&path).map_err(failed(&path))?;
@@ -34,7 +35,7 @@ pub(super) fn newest_list(keyspace: &Path) -> Result<(u64, u128), Fault> {
     Ok((number, checksum))
 }
 
-/// The tables of a keyspace.
+/// Verifies a keyspace's newest manifest, and returns the tables that it lists.
 pub(super) fn read_tables(keyspace: &Path) -> Result<Vec<Table>, Fault> {
     let (number, checksum) = newest_list(keyspace)?;
     let path = keyspace.join(format!("v{number}"));
@@ -62,7 +63,7 @@ fn decode(list: &[u8]) -> Option<Vec<Table>> {
     Some(found)
 }
 
-/// The section of an archive that has this name.
+/// Returns the section of an archive with the given name.
 fn section<'a>(mut contents: &[u8], archive: &'a [u8], name: &[u8]) -> Option<&'a [u8]> {
     for _ in 0..contents.try_get_u32_le().ok()? {
         let from = usize::try_from(contents.try_get_u64_le().ok()?).ok()?;

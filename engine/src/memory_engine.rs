@@ -1,22 +1,22 @@
-//! An engine in memory, for tests and simulation. It outlives the node that uses it as a disk does.
+//! An in-memory engine for tests and simulation. Like a disk, it outlives the node that uses it.
 
 use super::engine::{Change, DiskSpace, Engine, EngineError, Page, ScanRange, Space, check_keys};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 
-/// What an engine in memory holds.
+/// The contents of an in-memory engine.
 #[derive(Clone, Debug, Default)]
 pub struct Spaces([BTreeMap<Bytes, Bytes>; 4]);
 
 impl Spaces {
-    /// A keyspace.
+    /// Returns the contents of a keyspace.
     #[must_use]
     pub fn of(&self, space: Space) -> &BTreeMap<Bytes, Bytes> {
         &self.0[space as usize]
     }
 
-    /// Applies changes in their order.
+    /// Applies changes in order.
     pub fn apply(&mut self, changes: &[Change]) {
         for change in changes {
             match change {
@@ -30,7 +30,7 @@ impl Spaces {
         }
     }
 
-    /// What [`Engine::scan`] finds.
+    /// Scans a range as specified by [`Engine::scan`].
     #[must_use]
     pub fn scan(&self, space: Space, range: &ScanRange, items_max: usize, bytes_max: usize) -> Page {
         let mut page = Page::default();
@@ -48,7 +48,7 @@ impl Spaces {
     }
 }
 
-/// An engine in memory whose disk fills, fails and breaks as told.
+/// An in-memory engine with fault injection: a full disk, failed commits, and a broken engine.
 #[derive(Debug)]
 pub struct MemoryEngine(Mutex<State>);
 
@@ -62,12 +62,12 @@ struct State {
     scanned: [Scanned; 4],
 }
 
-/// What has been read from a keyspace, but for single keys.
+/// Scan statistics of a keyspace. Reads of single keys are not counted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Scanned {
-    /// Calls of [`Engine::scan`].
+    /// Number of calls of [`Engine::scan`].
     pub scans: u64,
-    /// Items that they brought.
+    /// Number of items that those calls returned.
     pub items: u64,
 }
 
@@ -78,7 +78,7 @@ impl Default for MemoryEngine {
 }
 
 impl MemoryEngine {
-    /// An empty engine on a disk of a pebibyte.
+    /// Creates an empty engine that reports a disk of 1 PiB.
     #[must_use]
     pub fn new() -> Self {
         let disk = DiskSpace { bytes_free: 1 << 50, bytes_total: 1 << 50 };
@@ -92,40 +92,40 @@ impl MemoryEngine {
         }))
     }
 
-    /// What the disk reports from now on. Commits do not change it.
+    /// Sets the disk space that the engine reports. Commits do not change it.
     pub fn set_disk(&self, disk: DiskSpace) {
         self.0.lock().disk = disk;
     }
 
-    /// Fails as many of the next commits, with nothing written.
+    /// Makes the next `commits` commits fail without writing anything.
     pub fn fail_commits(&self, commits: u32) {
         self.0.lock().failures_left = commits;
     }
 
-    /// Breaks the engine, or has it opened anew: what was committed is still there.
+    /// Marks the engine as broken, or simulates reopening it. Committed data is preserved.
     pub fn set_broken(&self, broken: bool) {
         self.0.lock().broken = broken;
     }
 
-    /// Number of commits carried out.
+    /// Returns the number of successful commits.
     #[must_use]
     pub fn commits(&self) -> u64 {
         self.0.lock().commits
     }
 
-    /// What has been read from a keyspace.
+    /// Returns the scan statistics of a keyspace.
     #[must_use]
     pub fn scanned(&self, space: Space) -> Scanned {
         self.0.lock().scanned[space as usize]
     }
 
-    /// Number of keys of a keyspace.
+    /// Returns the number of keys in a keyspace.
     #[must_use]
     pub fn len(&self, space: Space) -> usize {
         self.0.lock().spaces.of(space).len()
     }
 
-    /// Whether a keyspace has no keys.
+    /// Returns whether a keyspace has no keys.
     #[must_use]
     pub fn is_empty(&self, space: Space) -> bool {
         self.len(space) == 0

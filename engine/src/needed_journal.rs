@@ -1,8 +1,8 @@
-//! Records which journal the engine still needs, in a file beside the journals.
+//! Records the oldest journal that fjall still needs, in a file next to the journals.
 //!
-//! fjall deletes its oldest journal once every tree has flushed its entries. At a start, a deleted journal looks the same as a lost one.
-//! So the oldest journal is recorded with the versions of the trees that have not flushed their entries. While one of those is still the
-//! current version of its tree, fjall cannot have deleted the journal.
+//! fjall deletes its oldest journal once every tree has flushed that journal's entries. At startup, a deleted journal is
+//! indistinguishable from a lost one. So the oldest journal is recorded together with the versions of the trees that have not
+//! flushed its entries. While any of those trees is still at the recorded version, fjall cannot have deleted the journal.
 
 use super::damage::Fault;
 use super::last_sync::{encode_numbers, read_numbers};
@@ -11,37 +11,39 @@ use std::fs;
 use std::path::Path;
 
 const FILE: &str = "needed";
-/// Stands for a tree that has flushed its entries.
+/// Placeholder for a tree that has flushed its entries.
 const NO_VERSION: u64 = u64::MAX;
 
-/// A journal that is needed.
+/// A journal with entries that have not been flushed to tables.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct NeededJournal {
-    /// Its number.
+    /// The journal's number.
     pub(super) journal: u64,
-    /// For each keyspace ID from 1 on, the version that lacks entries of the journal.
+    /// For each keyspace ID, starting at 1, the tree version whose tables lack entries of the journal.
     versions: Vec<u64>,
 }
 
 impl NeededJournal {
-    /// A record that names no tree yet. It has at least `keyspaces` fields, because earlier releases expect one for each of theirs.
+    /// Creates a record without any tree. It has at least `keyspaces` fields, because earlier releases expect one for each of
+    /// their keyspaces.
     pub(super) fn new(journal: u64, keyspaces: u64) -> Self {
         Self { journal, versions: (0..keyspaces).map(|_| NO_VERSION).collect() }
     }
 
-    /// Reads the record. `None`: there is no readable one.
+    /// Reads the record. Returns `None` if it is missing or unreadable.
     pub(super) fn read(directory: &Path) -> Option<Self> {
         let numbers = read_numbers(&directory.join(FILE))?;
         let (&journal, versions) = numbers.split_first()?;
         Some(Self { journal, versions: versions.to_vec() })
     }
 
-    /// Writes the record without syncing it. Any record that survives is true, and without one less corruption is detected.
+    /// Writes the record without syncing it. That is safe: an outdated record is still true, and a lost one only means that less
+    /// corruption is detected.
     pub(super) fn write(&self, directory: &Path) {
         let _ = fs::write(directory.join(FILE), encode_numbers(&[&[self.journal], &self.versions[..]].concat()));
     }
 
-    /// Adds that a version of a keyspace lacks entries of the journal.
+    /// Records that this version of a keyspace lacks entries of the journal.
     pub(super) fn add(&mut self, keyspace: u64, version: u64) {
         let Some(index) = usize::try_from(keyspace).ok().and_then(|keyspace| keyspace.checked_sub(1)) else {
             return;
@@ -50,7 +52,7 @@ impl NeededJournal {
         self.versions[index] = version;
     }
 
-    /// The version of a keyspace that lacks entries of the journal.
+    /// Returns the recorded version of a keyspace, if that keyspace lacks entries of the journal.
     pub(super) fn version(&self, keyspace: u64) -> Option<u64> {
         self.lacking().find(|(id, _)| *id == keyspace).map(|(_, version)| version)
     }
@@ -59,7 +61,7 @@ impl NeededJournal {
         self.lacking().next().is_none()
     }
 
-    /// Whether fjall cannot have deleted the journal since this was recorded.
+    /// Returns whether the journal must still exist, because a tree is still at its recorded version.
     pub(super) fn is_needed(&self, directory: &Path) -> Result<bool, Fault> {
         for (keyspace, version) in self.lacking() {
             if manifest::newest_list(&directory.join("keyspaces").join(keyspace.to_string()))?.0 == version {

@@ -14,11 +14,11 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
-/// fjall's workers rotate journals, maintain [`Space::Meta`], finish recovery, and flush a memtable that outgrows fjall's limit. They
-/// queue work for each other through a bounded
-/// channel, so a single worker could wait for itself. Of two, only one compacts.
+/// fjall's workers rotate journals, maintain [`Space::Meta`], finish recovery, and flush any memtable that outgrows fjall's
+/// limit. They queue work for each other through a bounded channel, so a single worker could deadlock. With two workers, only one
+/// compacts.
 const WORKER_THREADS: usize = 2;
-/// Most file descriptors cached.
+/// Maximum number of cached file descriptors.
 const FILES_MAX: usize = 900;
 
 /// Creates an empty store atomically. fjall can neither open nor recreate a store whose creation was interrupted.
@@ -37,7 +37,7 @@ pub(super) fn create(directory: &Path) -> Result<(), fjall::Error> {
     Ok(File::open(directory.parent().unwrap_or(Path::new("/")))?.sync_all()?)
 }
 
-/// Opens an existing store. With `is_read_only`, fjall starts no background work.
+/// Opens an existing store. If `is_read_only` is set, fjall starts no background work.
 pub(super) fn open(
     directory: &Path,
     cache_bytes: u64,
@@ -57,7 +57,7 @@ pub(super) fn open(
         Ok(opened)
     };
     let corrupt = |what: &str| Fault::Damaged(format!("{}: {what}", directory.display()));
-    // fjall panics at some unexpected contents of its files.
+    // fjall panics on some kinds of corrupt files.
     match catch_unwind(AssertUnwindSafe(open)).map_err(|_| corrupt("the storage engine panicked"))? {
         Ok(opened) => opened.ok_or_else(|| corrupt("a shard or the record of the layout is missing")),
         Err(error) if is_damage(&error) => Err(corrupt(&error.to_string())),
@@ -67,7 +67,7 @@ pub(super) fn open(
 
 fn builder(directory: &Path) -> DatabaseBuilder<Database> {
     Database::builder(directory)
-        // Maintenance bounds the journals.
+        // The maintenance thread limits the size of the journals instead.
         .max_journaling_size(u64::MAX)
         .worker_threads(WORKER_THREADS)
         .max_cached_files(Some(FILES_MAX))
@@ -80,7 +80,7 @@ fn open_spaces(database: &Database) -> Result<[Tree; 4], fjall::Error> {
     Ok([open(Space::Data)?, open(Space::Hints)?, open(Space::Meta)?, open(Space::Slots)?])
 }
 
-/// `None`: the layout is unreadable, or names shards that do not exist.
+/// Opens all trees. Returns `None` if the stored layout is unreadable, or refers to shards that do not exist.
 fn open_trees(database: Database) -> Result<Option<Opened>, fjall::Error> {
     let (spaces, shards) = (open_spaces(&database)?, OnceLock::new());
     let Some(encoded) = spaces[Space::Meta as usize].keyspace.get(BOUNDARY_KEY)? else {
@@ -92,7 +92,8 @@ fn open_trees(database: Database) -> Result<Option<Opened>, fjall::Error> {
     Ok(Some(Opened { spaces, shards: trees.into(), boundary, database }))
 }
 
-/// Flushes recovered memtables in place of the workers. With four of them in one tree, a commit would wait forever.
+/// Flushes recovered memtables, since a read-only store has no workers to do so. With four sealed memtables in one tree, a commit
+/// would block forever.
 fn flush_recovered(opened: &Opened) -> Result<(), fjall::Error> {
     let trees = opened.spaces.iter().chain(opened.shards.get().into_iter().flatten());
     for keyspace in trees.map(|tree| &tree.keyspace).filter(|keyspace| keyspace.sealed_memtable_count() > 2) {

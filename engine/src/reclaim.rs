@@ -1,25 +1,27 @@
-//! Chooses the tree to compact fully, which is the only way to make fjall free disk space on request.
+//! Chooses the tree for the next full compaction, which is the only way to make fjall free disk space on demand.
 //!
-//! Leveled compaction considers only the sizes of levels. Deletions are small, so they stay in the upper levels, and the values that
-//! they delete stay on disk.
+//! Leveled compaction considers only the sizes of levels. Tombstones are small, so they stay in the upper levels, and the values
+//! that they delete stay on disk.
 
 use std::time::Duration;
 
-/// A tree is compacted as soon as one part in this many is garbage. Each byte freed then costs at most two bytes rewritten.
+/// A tree is compacted as soon as its garbage reaches its size divided by this. Each byte freed then costs at most two bytes
+/// rewritten.
 const IMMEDIATE_DIVISOR: u64 = 3;
-/// A tree is also compacted when one part in this many has been garbage for [`DELAY`], so idle data takes at most 1.2 times its size.
+/// The divisor for garbage that has persisted for [`DELAY`]. Idle data therefore occupies at most 1.2 times its size.
 const DELAYED_DIVISOR: u64 = 6;
 const DELAY: Duration = Duration::from_secs(60);
-/// The threshold while the store has more garbage than space for new writes.
+/// Replaces `IMMEDIATE_DIVISOR` while the store has more garbage than space for new writes.
 const URGENT_DIVISOR: u64 = 128;
-/// Less garbage is never worth a compaction.
+/// Minimum amount of garbage that justifies a compaction.
 const GARBAGE_BYTES_MIN: u64 = 256 << 10;
-/// A tree gets no leveled compaction during a full one. Its level 0 can absorb about this many bytes meanwhile, and then all commits wait.
+/// A full compaction suspends leveled compaction of its tree. Level 0 can absorb about this many bytes in the meantime, and then
+/// all commits stall.
 const ABSORBED_BYTES_MAX: f64 = 200e6;
-/// The assumed speed of a compaction.
+/// The assumed throughput of a compaction.
 const COMPACTION_BYTES_PER_SECOND: f64 = 100e6;
 
-/// A tree that may be compacted.
+/// A candidate tree for a full compaction.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Candidate {
     pub(super) id: u64,
@@ -27,17 +29,17 @@ pub(super) struct Candidate {
     pub(super) garbage_bytes: u64,
     /// Free space that the compaction needs.
     pub(super) needed_bytes: u64,
-    /// For how long it has been [wasteful](Candidate::is_wasteful).
+    /// How long the tree has been [wasteful](Candidate::is_wasteful).
     pub(super) wasteful_for: Duration,
     pub(super) write_bytes_per_second: f64,
-    /// A compaction was requested regardless of garbage.
+    /// Whether a compaction was requested regardless of garbage.
     pub(super) needs_rewrite: bool,
 }
 
 /// Free space on the disk.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct FreeSpace {
-    /// All that a compaction could use.
+    /// The total space that a compaction could use.
     pub(super) available_bytes: u64,
     /// The part that is reserved for compaction.
     pub(super) reserved_bytes: u64,
@@ -50,17 +52,17 @@ pub(super) struct FreeSpace {
 pub(super) struct Reclaim {
     pub(super) id: u64,
     pub(super) needed_bytes: u64,
-    /// The disk is filling up, so the compaction is not rate-limited.
+    /// Whether the disk is filling up. An urgent compaction is not rate-limited.
     pub(super) is_urgent: bool,
 }
 
 impl Candidate {
-    /// Whether it has enough garbage to be compacted after the delay.
+    /// Returns whether the tree has enough garbage to be compacted after `DELAY`.
     pub(super) fn is_wasteful(&self) -> bool {
         self.has_garbage(DELAYED_DIVISOR)
     }
 
-    /// Whether a full compaction is expected to finish before it blocks commits.
+    /// Returns whether a full compaction is expected to finish before it stalls commits.
     fn can_absorb_writes(&self) -> bool {
         self.write_bytes_per_second * self.needed_bytes as f64 / COMPACTION_BYTES_PER_SECOND <= ABSORBED_BYTES_MAX
     }
@@ -70,7 +72,7 @@ impl Candidate {
     }
 }
 
-/// The tree with the highest share of garbage among those that are due and fit into the free space.
+/// Chooses the tree with the highest garbage ratio, among those that are due for compaction and fit into the free space.
 pub(super) fn choose(candidates: &[Candidate], free: FreeSpace) -> Option<Reclaim> {
     let is_urgent = candidates.iter().map(|tree| tree.garbage_bytes).sum::<u64>() > free.writable_bytes;
     let is_due = |tree: &&Candidate| {
@@ -78,7 +80,7 @@ pub(super) fn choose(candidates: &[Candidate], free: FreeSpace) -> Option<Reclai
             || tree.is_wasteful() && tree.wasteful_for >= DELAY
             || tree.needs_rewrite
     };
-    // While clients can write, a compaction leaves them a quarter of their space.
+    // Unless the disk is already full, a compaction must leave a quarter of the writable space to clients.
     let bytes_max = match free.writable_bytes {
         0 => free.available_bytes,
         writable => free.available_bytes.min(free.reserved_bytes + writable / 4 * 3),
@@ -115,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn a_third_of_garbage_is_reclaimed_immediately_and_a_sixth_after_a_delay() {
+    fn one_third_garbage_is_reclaimed_immediately_and_one_sixth_after_a_delay() {
         assert_eq!(chosen(&[tree(1, 300, 99)], 300, 1000), None);
         assert_eq!(chosen(&[tree(1, 300, 100), tree(2, 100, 50), tree(3, 900, 310)], 900, 1000), Some((2, false)));
         let waited = |garbage_mib| Candidate { wasteful_for: DELAY, ..tree(1, 300, garbage_mib) };

@@ -1,7 +1,7 @@
-//! How much disk space compaction needs, and a guard that keeps it from filling the disk.
+//! Estimates the disk space that compaction needs, and keeps compaction from filling the disk.
 //!
-//! A compaction writes its output before it deletes its input. fjall starts compactions when it opens a store, and cannot continue after
-//! one has met a full disk. A store without space for them is therefore opened read-only.
+//! A compaction writes its output before it deletes its input. fjall starts compactions when it opens a store, and cannot
+//! continue after a compaction has run out of disk space. A store without space for them is therefore opened read-only.
 
 use crate::damage::{Fault, failed};
 use crate::engine::DiskSpace;
@@ -21,24 +21,26 @@ use std::time::{Duration, SystemTime};
 
 /// Space that a compaction leaves for flushes, journals and small records.
 pub(super) const KEPT_FREE_BYTES: u64 = 16 << 20;
-/// Tables below level 0 that a leveled compaction is expected to merge. fjall merges up to 50: in a model of its choices, with 1,200
-/// tables and evenly spread keys, 6 % of the compactions took more than 12, and up to 31. Reserving space for those would make stores
-/// of earlier releases read-only. In a sharded store, new writes leave space for a whole shard.
+/// Maximum number of tables below level 0 that a leveled compaction is expected to merge. fjall's actual limit is 50. In a
+/// simulation of its choices, with 1,200 tables and uniformly distributed keys, 6% of the compactions merged more than 12 tables,
+/// and the largest merged 31. Reserving space for those would make stores of earlier releases read-only. In a sharded store, new
+/// writes leave space for a whole shard.
 const MERGED_TABLES_MAX: u64 = 12;
 /// A compaction checks the disk each time it has processed this many bytes.
 const CHECK_INTERVAL_BYTES: usize = 1 << 20;
-/// How long a compaction may delay closing the store. One that finds only deleted entries never calls the guard, and runs to its end.
+/// Maximum time by which a compaction may delay closing the store. A compaction that finds only deleted entries never calls the
+/// guard, and runs to completion.
 const CLOSING_TIMEOUT: Duration = Duration::from_secs(2);
-/// The output of a smaller compaction is not synced ahead.
+/// Minimum size of a compaction whose output is synced early, by the guard's `finish`.
 const SYNC_AHEAD_BYTES_MIN: usize = 4 << 20;
 const SPARE_BYTES: i64 = 2 << 20;
 
-/// Space requirements of a store that is not open yet.
+/// The disk space requirements of a store, computed from its files before it is opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct TableRoom {
     /// Bytes that the largest expected leveled compaction writes before it frees any.
     pub(super) compaction_bytes: u64,
-    /// Bytes of tables that are in no version. fjall deletes them when it opens the store.
+    /// Size of the tables that no manifest lists. fjall deletes them when it opens the store.
     pub(super) orphan_bytes: u64,
 }
 
@@ -66,8 +68,8 @@ impl TableRoom {
     }
 }
 
-/// Bytes that the largest expected leveled compaction of a tree writes, from the level and size of each table: all of level 0, and some
-/// tables of the other levels.
+/// Returns the bytes that a tree's largest expected leveled compaction writes, given the level and size of each table. That
+/// compaction merges all of level 0 and up to `MERGED_TABLES_MAX` other tables.
 pub(super) fn leveled_bytes(tables: impl IntoIterator<Item = (u8, u64)>) -> u64 {
     let (mut level_0, mut others, mut largest) = (0, 0, 0);
     for (level, bytes) in tables {
@@ -81,7 +83,7 @@ pub(super) fn leveled_bytes(tables: impl IntoIterator<Item = (u8, u64)>) -> u64 
     level_0 + others.min(MERGED_TABLES_MAX * largest)
 }
 
-/// Free and total bytes of the file system.
+/// Returns the free and total bytes of the file system.
 pub(super) fn disk_space(directory: &Path) -> io::Result<DiskSpace> {
     let stat = nix::sys::statvfs::statvfs(directory)?;
     let fragment_bytes = stat.fragment_size();
@@ -91,12 +93,13 @@ pub(super) fn disk_space(directory: &Path) -> io::Result<DiskSpace> {
     })
 }
 
-/// Free bytes of the file system.
+/// Returns the free bytes of the file system.
 pub(super) fn free_bytes(directory: &Path) -> io::Result<u64> {
     Ok(disk_space(directory)?.bytes_free)
 }
 
-/// Keeps a small file while the disk has enough space, and deletes it otherwise: each start writes a few small records.
+/// Creates a small ballast file if the disk has `enough` space, and deletes it otherwise. That frees space for the few small
+/// records that each start writes.
 pub(super) fn keep_spare_room(directory: &Path, enough: bool) {
     let path = directory.join("spare");
     let kept = if !enough {
@@ -161,8 +164,9 @@ impl CompactionFilter for CompactionGuard {
         Ok(Verdict::Keep)
     }
 
-    /// fjall syncs the last table of a compaction while it holds the lock that all reads and commits of the tree need. This runs just
-    /// before, and leaves it little to sync. fjall does not say which tree is compacted, and reports any error by its own sync.
+    /// Syncs the compaction's output early. fjall syncs the last table while holding a lock that blocks all reads and commits of
+    /// the tree. This runs just before, so that little is left to sync under the lock. fjall does not identify the tree, so all
+    /// recently modified tables are synced. Errors are ignored, because fjall's own sync reports them.
     fn finish(self: Box<Self>) {
         if self.processed_bytes < SYNC_AHEAD_BYTES_MIN {
             return;
@@ -183,7 +187,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_leveled_compaction_takes_level_0_and_a_dozen_tables() {
+    fn leveled_compaction_needs_space_for_level_0_and_twelve_tables() {
         let tree = |level_0: usize, others: usize| [vec![(0, 15); level_0], vec![(6, 10); others]].concat();
         assert_eq!(leveled_bytes(tree(0, 0)), 0);
         assert_eq!(leveled_bytes(tree(2, 5)), 80);

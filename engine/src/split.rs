@@ -1,8 +1,9 @@
 //! Splits the single tree into shards, in place and while the store serves reads and writes.
 //!
-//! Each step commits one page of entries to the shards together with the new [`Boundary`], so a crash loses nothing and the next start
-//! resumes there. Tables of the single tree are dropped as soon as the boundary has passed them, so the split frees space as it proceeds.
-//! Dropping tables can make deleted entries reappear in the single tree, but no read looks below the boundary there.
+//! Each step commits one page of entries to the shards together with the new [`Boundary`], so a crash loses nothing and the next
+//! start resumes there. Tables of the single tree are dropped as soon as the boundary has passed them, so the split frees space
+//! as it proceeds. Dropping tables can resurrect deleted entries in the single tree. That is harmless, because keys below the
+//! boundary are never read from that tree.
 
 use crate::accounting::Measurement;
 use crate::compaction::{Compactions, wait_for_recovery};
@@ -19,22 +20,22 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// Bounds of one step.
+/// Limits on the page that one step moves.
 const PAGE_BYTES_MAX: usize = 1 << 20;
 const PAGE_ITEMS_MAX: usize = 4096;
-/// Steps between two attempts to drop tables of the single tree.
+/// Number of steps between attempts to drop tables of the single tree.
 const STEPS_PER_DROP: u32 = 8;
-/// Free space that a step leaves for flushes and small records, in addition to that for compactions.
+/// Free space that a step leaves for flushes and small records, in addition to the space for compactions.
 const FREE_BYTES_MIN: u64 = 2 * KEPT_FREE_BYTES;
 const FULL_DISK_INTERVAL: Duration = Duration::from_secs(1);
 /// A shard above this size is rewritten once it is complete. Entries that arrive in key order reach the last level without a
 /// compaction, and such tables keep their indexes and filters in memory.
 const REWRITE_ABOVE_BYTES: u64 = 256 << 20;
 
-/// Free space that the disk lacks for a split, given the live data of each future shard.
+/// Returns how much more free space the split needs, given the live data of each future shard.
 ///
-/// Once the garbage is gone, there must be space to compact the largest shard. Otherwise the split store would refuse writes, and could
-/// not free the space of data that moves to other nodes either.
+/// Once the garbage is reclaimed, there must be space to compact the largest shard. Otherwise the split store would reject
+/// writes, and could not reclaim the space of data that moves to other nodes either.
 pub(super) fn missing_bytes(shards: &[Live], measured: &Measurement) -> u64 {
     let (largest, total) =
         shards.iter().fold((0, 0), |(largest, total), live| (live.bytes.max(largest), total + live.bytes));
@@ -44,7 +45,7 @@ pub(super) fn missing_bytes(shards: &[Live], measured: &Measurement) -> u64 {
     needed_bytes.saturating_sub(measured.available_bytes + measured.usage.garbage_bytes)
 }
 
-/// The body of the thread. It uses at most half of its time, and ends when the single tree is empty.
+/// The main loop of the split thread. It works at most half of the time, and exits when the single tree is empty.
 pub(super) fn run(store: &Store, compactions: &Compactions) -> Result<(), fjall::Error> {
     create_shards(store)?;
     let mut steps = 0;
@@ -58,7 +59,7 @@ pub(super) fn run(store: &Store, compactions: &Compactions) -> Result<(), fjall:
             continue;
         }
         let (started, complete_before) = (Instant::now(), store.view().boundary.complete_shards());
-        // A failed read or commit has marked the store as broken, unless it is worth retrying.
+        // Retry after a delay. If the error is fatal, it has marked the store as broken, which ends the loop.
         if let Err(error) = step(store) {
             tracing::warn!(%error, "cannot move data into shards");
             thread::park_timeout(FULL_DISK_INTERVAL);
@@ -80,7 +81,7 @@ pub(super) fn run(store: &Store, compactions: &Compactions) -> Result<(), fjall:
     drop_moved_tables(store)
 }
 
-/// Whether another step leaves enough space for running compactions, and for a leveled compaction of any shard.
+/// Returns whether another step leaves enough space for running compactions, and for a leveled compaction of any shard.
 fn has_space(store: &Store, compactions: &Compactions) -> Result<bool, fjall::Error> {
     let shards = store.trees().filter(|tree| tree.is_shard());
     let reserved_bytes =
@@ -123,7 +124,7 @@ fn step(store: &Store) -> Result<(), EngineError> {
     store.write(&writer, &changes, boundary)
 }
 
-/// The entries from the boundary on, as changes, and the boundary after them.
+/// Reads the page of entries that starts at the boundary. Returns them as changes, together with the new boundary.
 fn read_page(store: &Store) -> Result<(Vec<Change>, Boundary), EngineError> {
     let view = store.view();
     let (mut changes, mut bytes, mut next) = (Vec::new(), 0, Boundary::End);
@@ -167,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_split_requires_space_for_the_largest_shard_and_counts_garbage_as_space() {
+    fn split_requires_space_for_the_largest_shard_and_counts_garbage_as_free() {
         const GB: u64 = 1_000_000_000;
         let missing_gb = |largest_gb: u64, table_gb: u64, garbage_gb: u64, available_gb: u64| {
             let mut shards = [Live { items: 1, bytes: 10 * GB }; SHARDS];

@@ -14,16 +14,17 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-/// In write buffers: the size of all active memtables above which the largest is flushed, and the size of all memtables above which
-/// commits wait.
+/// Memory limits, in multiples of the write buffer size. When the active memtables exceed the first, the largest is flushed. When
+/// all memtables exceed the second, commits stall.
 const FLUSH_ABOVE_BUFFERS: u64 = 3;
 const WAIT_ABOVE_BUFFERS: u64 = 5;
-/// Commits also wait while one memtable exceeds this size, so that the largest batch keeps it below the size at which fjall flushes.
+/// Commits also stall while any memtable exceeds this size, so that even the largest batch cannot grow it to the size at which
+/// fjall flushes it.
 const WAIT_ABOVE_BYTES: u64 = 46 << 20;
 /// A tree with this many runs in level 0 is not flushed. At 30, fjall would block a commit that holds the writer lock.
 const LEVEL_0_RUNS_MAX: usize = 27;
 const MEMORY_POLL_INTERVAL: Duration = Duration::from_millis(1);
-/// How long background work waits for the writer lock. It is retried later.
+/// How long background work waits for the writer lock. After a timeout, the work is retried later.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// An open store.
@@ -31,33 +32,34 @@ pub(super) struct Store {
     pub(super) directory: PathBuf,
     pub(super) lifecycle: Arc<Lifecycle>,
     pub(super) last_sync: LastSync,
-    /// The unit of the memory limits. `u64::MAX`: nothing is flushed, and commits never wait.
+    /// The write buffer size, on which the memory limits are based. With `u64::MAX`, nothing is flushed and commits never stall.
     pub(super) write_buffer_bytes: u64,
-    /// Keys and values committed since the store was opened.
+    /// Total size of the keys and values committed since the store was opened.
     pub(super) committed_bytes: AtomicU64,
-    /// Memtables that are being flushed.
+    /// Total size of the memtables that are being flushed.
     flushing_bytes: AtomicU64,
     writer: Mutex<Writer>,
     view: RwLock<Arc<View>>,
     /// The sequence numbers of frozen ranges.
     pins: Mutex<Vec<Weak<SeqNo>>>,
     spaces: [Tree; 4],
-    /// Set before the boundary leaves its start.
+    /// The shards. Set before the split moves its first key.
     pub(super) shards: OnceLock<Vec<Tree>>,
     pub(super) database: Database,
 }
 
-/// State that only the holder of the writer lock may use. Memtables are sealed under this lock too, so none has part of a commit.
+/// State that is protected by the writer lock. Memtables are sealed under this lock too, so that no memtable contains a partial
+/// commit.
 #[derive(Default)]
 pub(super) struct Writer {
-    /// While the split reads a page, the changes that are committed to the single tree.
+    /// The changes committed to the single tree while the split is reading a page. `None` at other times.
     pub(super) recorded: Option<Vec<Change>>,
 }
 
-/// The store as of one commit.
+/// A consistent view of the store as of one commit.
 ///
-/// Its snapshot is taken under the writer lock. A snapshot taken at any other time can include a commit that is still being written,
-/// because fjall advances the visible sequence number whenever it installs a flush or a compaction.
+/// Its snapshot is taken under the writer lock. Otherwise it could include a commit that is still being written, because fjall
+/// advances the visible sequence number whenever it installs a flush or a compaction.
 pub(super) struct View {
     snapshot: Snapshot,
     pub(super) boundary: Boundary,
@@ -102,12 +104,12 @@ impl Store {
         }
     }
 
-    /// The tree of a keyspace. For [`Space::Data`], that is the single tree.
+    /// Returns the tree of a keyspace. For [`Space::Data`], that is the single (unsharded) tree.
     pub(super) fn space(&self, space: Space) -> &Tree {
         &self.spaces[space as usize]
     }
 
-    /// All trees except that of [`Space::Meta`], which fjall flushes and compacts: see [`Store::release`].
+    /// Returns all trees except the one for [`Space::Meta`], which fjall flushes and compacts itself: see [`Store::release`].
     pub(super) fn managed_trees(&self) -> impl Iterator<Item = &Tree> {
         let meta = self.space(Space::Meta).id();
         self.trees().filter(move |tree| tree.id() != meta)
@@ -117,7 +119,7 @@ impl Store {
         self.spaces.iter().chain(self.shards.get().into_iter().flatten())
     }
 
-    /// The store as of the latest commit.
+    /// Returns a view of the store as of the latest commit.
     pub(super) fn view(&self) -> Arc<View> {
         self.view.read().clone()
     }
@@ -130,7 +132,7 @@ impl Store {
         shard.zip(self.shards.get()).map_or(self.space(space), |(shard, shards)| &shards[shard])
     }
 
-    /// The latest value of a key.
+    /// Returns the latest value of a key.
     pub(super) fn get(&self, space: Space, key: &[u8]) -> Result<Option<UserValue>, EngineError> {
         let locate = || self.tree_of(space, key, &self.view.read().boundary);
         let tree = locate();
@@ -153,12 +155,12 @@ impl Store {
         pin
     }
 
-    /// Whether a frozen range is older than this sequence number.
+    /// Returns whether any frozen range is older than this sequence number.
     pub(super) fn is_pinned_before(&self, seqno: SeqNo) -> bool {
         self.pins.lock().iter().filter_map(Weak::upgrade).any(|pin| *pin < seqno)
     }
 
-    /// Passes the entries of a range in a view to `see`, in key order, until it breaks.
+    /// Passes the entries of a range in a view to `see`, in key order, until it returns `Break`.
     pub(super) fn visit_in(
         &self,
         view: &View,
@@ -180,7 +182,7 @@ impl Store {
         Ok(())
     }
 
-    /// Commits changes durably, once the memtables have room.
+    /// Commits changes durably. Stalls while the memtables are over their limits.
     pub(super) fn commit(&self, changes: &[Change]) -> Result<(), EngineError> {
         let mut writer = self.lock_for_commit()?;
         let boundary = self.view.read().boundary.clone();
@@ -192,7 +194,7 @@ impl Store {
         self.write(&writer, changes, boundary)
     }
 
-    /// Waits until the memtables have room, then takes the writer lock.
+    /// Waits until the memtables are within their limits, then takes the writer lock.
     pub(super) fn lock_for_commit(&self) -> Result<MutexGuard<'_, Writer>, EngineError> {
         while self.memtable_bytes() > self.write_buffer_bytes.saturating_mul(WAIT_ABOVE_BUFFERS)
             || self.largest_memtable_bytes() > WAIT_ABOVE_BYTES && self.write_buffer_bytes < u64::MAX
@@ -204,7 +206,7 @@ impl Store {
         Ok(self.writer.lock())
     }
 
-    /// Writes changes to the trees that `boundary` assigns them to, and makes that the boundary for readers.
+    /// Writes changes to the trees that `boundary` assigns them to, and publishes `boundary` to readers.
     pub(super) fn write(
         &self,
         writer: &Writer,
@@ -263,7 +265,7 @@ impl Store {
         self.sync(&writer, batch, trees, boundary).map(|()| true)
     }
 
-    /// Bytes in memory that have yet to be written as tables.
+    /// Returns the size of all memtables that have not been written to tables yet.
     pub(super) fn memtable_bytes(&self) -> u64 {
         self.active_memtable_bytes() + self.flushing_bytes.load(Relaxed)
     }
@@ -288,7 +290,8 @@ impl Store {
         self.is_over_budget() || self.trees().any(|tree| self.is_oversized(tree))
     }
 
-    /// The tree to flush now, if any. All trees share one memory budget, and flushing the largest memtable makes the fewest tables.
+    /// Returns the tree to flush now, if any. All trees share one memory budget, and flushing the largest memtable creates the
+    /// fewest tables.
     pub(super) fn next_flush(&self) -> Option<&Tree> {
         // Flushing tiny memtables does not help while a large one waits for its tree to be compacted.
         let (is_over_budget, bytes_min) = (self.is_over_budget(), self.largest_memtable_bytes() / 16);
@@ -318,9 +321,9 @@ impl Store {
         Ok(true)
     }
 
-    /// Makes fjall raise the [watermark](Store::watermark), free replaced tables and flushed memtables, start a new journal if one is
-    /// due, and delete flushed journals. It does all of that only when it flushes a keyspace itself, so this has it flush
-    /// [`Space::Meta`]. Returns `false` if that is not possible now.
+    /// Makes fjall raise the [watermark](Store::watermark), free replaced tables and flushed memtables, start a new journal if
+    /// one is due, and delete flushed journals. fjall does this only when it flushes a keyspace itself, so this function triggers
+    /// a flush of [`Space::Meta`]. Returns `false` if that is not possible now.
     pub(super) fn release(&self) -> Result<bool, fjall::Error> {
         let meta = self.space(Space::Meta);
         if !accepts_flush(meta) || !self.mark(&[meta])? {
@@ -330,12 +333,12 @@ impl Store {
         meta.keyspace.rotate_memtable().map(|_| true)
     }
 
-    /// No snapshot reads the store as of a sequence number below this one.
+    /// Returns the garbage collection watermark: no open snapshot has a lower sequence number.
     pub(super) fn watermark(&self) -> SeqNo {
         self.database.supervisor.snapshot_tracker.get_seqno_safe_to_gc()
     }
 
-    /// Converts a failed read. If stored data is corrupt, the engine is broken, and the next start verifies all tables.
+    /// Converts a read error. If it indicates corruption, marks the engine as broken and makes the next start verify all tables.
     pub(super) fn unreadable(&self, error: &fjall::Error) -> EngineError {
         if is_damage(error) && self.lifecycle.set_broken() {
             tracing::error!(%error, "stored data cannot be read; all of it is checked at the next start");
@@ -345,7 +348,7 @@ impl Store {
     }
 }
 
-/// Whether another flush keeps a tree below the limits at which fjall blocks commits.
+/// Returns whether a tree would stay below fjall's write stall limits after another flush.
 pub(super) fn accepts_flush(tree: &Tree) -> bool {
     tree.keyspace.tree.l0_run_count() < LEVEL_0_RUNS_MAX && tree.keyspace.sealed_memtable_count() < 2
 }

@@ -1,4 +1,4 @@
-//! Disk space, shards and the split, measured by the files on disk.
+//! Tests of space reclamation, shards and the split. They measure the actual files on disk.
 
 use crate::inspection::journals;
 use crate::layout::{Boundary, SHARDS};
@@ -30,7 +30,7 @@ fn key(number: u64) -> Bytes {
     [mix(number).to_be_bytes(), number.to_be_bytes()].concat().into()
 }
 
-/// A value that does not compress.
+/// Returns an incompressible value.
 fn noise(seed: u64, bytes: usize) -> Bytes {
     (0..).flat_map(|word| mix(mix(seed) ^ word).to_be_bytes()).take(bytes).collect()
 }
@@ -124,7 +124,7 @@ impl Model {
 }
 
 #[test]
-fn deleted_data_leaves_the_disk_and_does_not_return() {
+fn deleted_data_is_reclaimed_and_does_not_reappear() {
     for may_split in [false, true] {
         let place = tempfile::tempdir().unwrap();
         let mut model = Model::new(place.path(), may_split);
@@ -154,7 +154,7 @@ fn compression_does_not_hide_garbage() {
 }
 
 #[test]
-fn a_tree_without_garbage_reports_none() {
+fn tree_without_garbage_reports_none() {
     for (keys, value_bytes) in [(60_000, 20), (6000, 1000), (300, 20_000)] {
         let place = tempfile::tempdir().unwrap();
         let mut model = Model::new(place.path(), false);
@@ -168,7 +168,7 @@ fn a_tree_without_garbage_reports_none() {
 }
 
 #[test]
-fn delivered_hints_leave_the_disk() {
+fn space_of_delivered_hints_is_reclaimed() {
     let place = tempfile::tempdir().unwrap();
     let model = Model::new(place.path(), false);
     for number in 0..100 {
@@ -230,7 +230,8 @@ fn the_split_preserves_concurrent_writes_and_resumes_after_restarts() {
     while !model.is_split() {
         model.advise();
         round += 1;
-        // Small values, so that few rounds cannot shorten the split. Half of the keys keep theirs.
+        // Write small values to only half of the keys. The others keep their large values, so that the split still takes many
+        // steps.
         let numbers: Vec<u64> = (0..50).map(|index| mix(round * 50 + index) % (KEYS / 2)).collect();
         model
             .write(numbers, |number| (!mix(number + round).is_multiple_of(3)).then(|| noise(number + round, 100)));
@@ -260,7 +261,7 @@ fn reads_never_miss_a_key_that_the_split_is_moving() {
 }
 
 #[test]
-fn the_split_waits_for_its_callback() {
+fn split_does_not_start_if_its_callback_fails() {
     let place = tempfile::tempdir().unwrap();
     let mut model = Model::new(place.path(), false);
     model.engine = model.engine.before_split(Box::new(|| Err(std::io::Error::other("refused"))));
@@ -313,7 +314,7 @@ fn scans_never_see_part_of_a_commit_while_tables_are_installed() {
 }
 
 #[test]
-fn journals_are_deleted_although_idle_trees_ended_in_deletions() {
+fn journals_are_deleted_even_if_idle_trees_last_received_deletions() {
     for may_split in [false, true] {
         let place = tempfile::tempdir().unwrap();
         let mut model = Model::new(place.path(), may_split);
@@ -331,7 +332,7 @@ fn journals_are_deleted_although_idle_trees_ended_in_deletions() {
             "one journal is left",
             |model| matches!(journals(&model.directory).unwrap()[..], [newest] if newest > 0),
         );
-        // No journal that the engine has deleted is reported as missing.
+        // A journal that the engine deleted itself must not be reported as missing.
         model.reopen().verify(0..2000);
     }
 }

@@ -16,34 +16,36 @@ use std::fs::{self, File};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-/// Bounds of a table's size. Small tables need less free space to compact, but fjall's cost of choosing and installing a compaction
-/// grows quadratically with their number.
+/// Minimum and maximum target size of a table. Small tables need less free space to compact, but fjall's cost of choosing and
+/// installing a compaction grows quadratically with their number.
 const TABLE_BYTES: (u64, u64) = (16 << 20, 64 << 20);
-/// Tables grow, within their bounds, so that a tree has no more than this many.
+/// Target maximum number of tables in a tree. The table size grows, within `TABLE_BYTES`, to stay below it.
 const TABLES_MAX: u64 = 1000;
-/// Tables in level 0 of a shard that trigger a compaction: when disk space is short, and otherwise. Each such compaction rewrites the next
-/// level, so larger ones write less in total.
+/// Number of level 0 tables that triggers a shard's compaction: the first value when disk space is short, the second otherwise.
+/// Each such compaction rewrites the next level, so a higher threshold reduces write amplification.
 const SHARD_LEVEL_0_TABLES: (u8, u8) = (8, 16);
-/// Runs in level 0 at which the compaction of a tree is behind: for a shard, and for any other tree.
+/// Number of runs in level 0 at which a tree's compaction counts as behind: the first value for a shard, the second for any other
+/// tree.
 const LEVEL_0_RUNS_BEHIND: (usize, usize) = (20, 12);
-/// Memtable size at which fjall flushes a keyspace by itself. In stores of the first two releases, it is 16 MiB for all but the data.
+/// Memtable size at which fjall flushes a keyspace by itself. In stores created by the first two releases, it is 16 MiB for all
+/// keyspaces except the data.
 const FJALL_MEMTABLE_BYTES: u64 = 64 << 20;
-/// Memtable sizes at which the store flushes, before fjall does: for the single tree of data, a shard, and any other tree.
+/// Memtable sizes at which the store flushes, before fjall would: for the single data tree, for a shard, and for any other tree.
 const FLUSH_BYTES_SINGLE: u64 = 32 << 20;
 const FLUSH_BYTES_SHARD: u64 = TABLE_BYTES.0;
 const FLUSH_BYTES_OTHER: u64 = 8 << 20;
 /// A key that no keyspace contains.
 const UNUSED_KEY: &[u8] = &[0];
-/// Upper estimates of what the encoding adds to each entry and to each block of a table.
+/// Upper estimates of the encoding overhead for each entry and each block of a table.
 const ENTRY_OVERHEAD_BYTES: u64 = 10;
 const BLOCK_OVERHEAD_BYTES: u64 = 48;
 /// Lower bound of an entry's size: its token and its header.
 const ENTRY_BYTES_MIN: u64 = 16;
 
-/// A keyspace of fjall and the state that maintenance keeps about it.
+/// A fjall keyspace, with the state that the maintenance thread needs for it.
 pub(super) struct Tree {
     pub(super) keyspace: Keyspace,
-    /// `None`: the tree of a [`Space`].
+    /// The shard number, or `None` for the tree of a [`Space`].
     shard: Option<usize>,
     /// Memtable size above which the tree is flushed.
     pub(super) flush_bytes: u64,
@@ -52,7 +54,7 @@ pub(super) struct Tree {
     /// Bytes added to memtables since the store was opened.
     pub(super) written_bytes: AtomicU64,
     pub(super) is_compacting_fully: AtomicBool,
-    /// The latest report of the node. `None`: unknown, so the tree is never fully compacted.
+    /// The live data that the node last reported. While it is unknown (`None`), the tree is never fully compacted.
     pub(super) live: Mutex<Option<Live>>,
     /// Requests a full compaction even if the tree has no garbage.
     pub(super) needs_rewrite: AtomicBool,
@@ -68,7 +70,7 @@ pub(super) struct Shape {
 }
 
 impl Shape {
-    /// Level 0 is large while the disk has room for that in every shard.
+    /// Uses the higher level 0 threshold if the disk has space for that many tables in every shard.
     fn new(shard_bytes: u64, available_bytes: u64) -> Self {
         let (table_bytes, (few, many)) = (table_bytes(shard_bytes), SHARD_LEVEL_0_TABLES);
         let has_room = available_bytes / SHARDS as u64 >= u64::from(many) * table_bytes;
@@ -90,16 +92,17 @@ impl Tree {
 
     /// Opens or creates a shard.
     pub(super) fn of_shard(database: &Database, shard: usize) -> Result<Self, fjall::Error> {
-        // A keyspace keeps the options that it was created with. These thresholds are never reached, so fjall leaves all decisions to
-        // the store, and later versions can change them.
+        // A keyspace keeps the options that it was created with. These thresholds are never reached, so fjall leaves all
+        // decisions to the store, and later releases can change the policy.
         let never = Leveled::default().with_l0_threshold(u8::MAX).with_table_target_size(1 << 40);
         let options = || {
             KeyspaceCreateOptions::default()
                 .compaction_strategy(Arc::new(never))
                 .max_memtable_size(u64::MAX)
-                // In all levels, so that no compaction of a shard writes more than it reads.
+                // Compress all levels, so that no compaction of a shard writes more than it reads.
                 .data_block_compression_policy(CompressionPolicy::all(CompressionType::Lz4))
-                // Below level 0, where they are not pinned. Otherwise a miss of the block cache loads a table's whole index or filter.
+                // Partition indexes and filters below level 0, where they are not pinned. Otherwise a block cache miss would load
+                // a table's whole index or filter.
                 .index_block_partitioning_policy(PartitioningPolicy::new([false, true]))
                 .filter_block_partitioning_policy(PartitioningPolicy::new([false, true]))
         };
@@ -128,12 +131,12 @@ impl Tree {
         self.shard.is_some()
     }
 
-    /// Identifies the current set of tables.
+    /// Returns the version number, which identifies the current set of tables.
     pub(super) fn version(&self) -> u64 {
         self.keyspace.tree.current_version().id()
     }
 
-    /// Whether replaced tables or flushed memtables are still retained for snapshots.
+    /// Returns whether replaced tables or flushed memtables are still retained for snapshots.
     pub(super) fn has_old_versions(&self) -> bool {
         self.keyspace.tree.version_free_list_len() > 0
     }
@@ -146,10 +149,11 @@ impl Tree {
         (!memtable.is_empty()).then(|| memtable.id())
     }
 
-    /// Adds an entry that no read returns, to raise the tree's highest sequence number.
+    /// Adds a marker, an entry that no read returns, to raise the tree's highest sequence number.
     ///
-    /// fjall deletes a journal once each tree has a table entry as new as its entries in that journal, and compaction can drop all such
-    /// entries. The marker of a shard survives compaction. Other trees get a deletion, because earlier releases would read a value.
+    /// fjall deletes a journal only when the tables of each tree contain an entry at least as new as that tree's entries in the
+    /// journal. Compaction can drop all such entries, which would retain the journal. A shard's marker is a value, so it survives
+    /// compaction. Other trees get a tombstone, because earlier releases would read a value as data.
     pub(super) fn mark(&self, batch: &mut OwnedWriteBatch) {
         match self.shard {
             Some(shard) => batch.insert(&self.keyspace, foreign_key(shard), []),
@@ -157,18 +161,18 @@ impl Tree {
         }
     }
 
-    /// Whether flushes have outrun compaction.
+    /// Returns whether compaction has fallen behind flushes.
     pub(super) fn is_behind(&self) -> bool {
         let runs = if self.is_shard() { LEVEL_0_RUNS_BEHIND.0 } else { LEVEL_0_RUNS_BEHIND.1 };
         self.keyspace.tree.l0_run_count() >= runs
     }
 
-    /// How a shard is compacted, given the free space of the disk.
+    /// Returns a shard's compaction parameters, given the free disk space.
     pub(super) fn shape(&self, available_bytes: u64) -> Shape {
         Shape::new(self.keyspace.disk_space(), available_bytes)
     }
 
-    /// Runs the next leveled compaction, if one is due. Only a shard takes the shape.
+    /// Runs the next leveled compaction, if one is due. `shape` applies only to shards.
     pub(super) fn compact_levels(&self, shape: Shape, watermark: SeqNo) -> Result<(), LsmError> {
         if !self.is_shard() {
             return self.keyspace.tree.compact(self.keyspace.config.compaction_strategy.clone(), watermark);
@@ -177,7 +181,7 @@ impl Tree {
         self.keyspace.tree.compact(Arc::new(strategy.with_table_target_size(shape.table_bytes)), watermark)
     }
 
-    /// Rewrites all tables into the last level, without deletions and replaced values.
+    /// Rewrites all tables into the last level, dropping tombstones and overwritten values.
     pub(super) fn compact_fully(&self, watermark: SeqNo) -> Result<(), LsmError> {
         self.is_compacting_fully.store(true, Ordering::Relaxed);
         let compacted = self.keyspace.tree.major_compact(table_bytes(self.full_compaction_bytes()), watermark);
@@ -185,7 +189,7 @@ impl Tree {
         compacted
     }
 
-    /// Bytes that the largest expected leveled compaction writes before it frees any.
+    /// Returns the bytes that the largest expected leveled compaction writes before it frees any.
     pub(super) fn leveled_compaction_bytes(&self) -> u64 {
         let version = self.keyspace.tree.current_version();
         let levels = (0..).zip(version.iter_levels());
@@ -193,9 +197,9 @@ impl Tree {
         leveled_bytes(runs.flat_map(|(level, run)| run.iter().map(move |table| (level, table.metadata.file_size))))
     }
 
-    /// Upper estimate of the bytes that a full compaction writes.
+    /// Returns an upper estimate of the bytes that a full compaction writes.
     pub(super) fn full_compaction_bytes(&self) -> u64 {
-        // The index has a key for each 4 KiB block, which adds a quarter with keys of 1 KiB.
+        // The index has one key for each 4 KiB block, which adds 25% if keys are 1 KiB long.
         let live =
             self.live.lock().map(|live| live.bytes + live.bytes / 4 + live.items * 2 * ENTRY_OVERHEAD_BYTES);
         self.keyspace.disk_space().min(live.unwrap_or(u64::MAX))
@@ -227,8 +231,8 @@ impl Tree {
         u64::try_from(on_disk).unwrap_or(disk_bytes)
     }
 
-    /// Bytes of the table files from an ID on that are not current: the output of a running compaction, and replaced tables that await
-    /// deletion.
+    /// Returns the size of the table files, from ID `first_table` on, that are not in the current version. These are the output
+    /// of a running compaction, and replaced tables that await deletion.
     pub(super) fn transient_bytes(&self, first_table: u64) -> u64 {
         let version = self.keyspace.tree.current_version();
         let mut current: Vec<u64> = version.iter_tables().map(Table::id).collect();
@@ -242,7 +246,7 @@ impl Tree {
     }
 }
 
-/// Name of a shard's keyspace.
+/// Returns the name of a shard's keyspace.
 pub(super) fn shard_name(shard: usize) -> String {
     format!("data-{shard:02}")
 }

@@ -14,7 +14,7 @@ fn put(space: Space, key: u32, bytes: usize) -> Change {
     Change::Put { space, key: Bytes::copy_from_slice(&key.to_be_bytes()), value }
 }
 
-/// So many commits of some hundred bytes.
+/// Creates a store with `COMMITS` commits of a few hundred bytes each.
 fn store(place: &Path) -> PathBuf {
     let directory = place.join("data");
     let engine = open(&directory).unwrap();
@@ -24,7 +24,7 @@ fn store(place: &Path) -> PathBuf {
     directory
 }
 
-/// Numbers of the commits that are there, whole.
+/// Returns the numbers of the commits in the store, and asserts that none is partial.
 fn stored(engine: &FjallEngine) -> Vec<u32> {
     let has = |space, number: &u32| engine.get(space, &number.to_be_bytes()).unwrap().is_some();
     let numbers = (0..=COMMITS).filter(|number| {
@@ -45,7 +45,7 @@ fn damage(directory: &Path) -> String {
     }
 }
 
-/// Everything in a directory.
+/// Returns the path and contents of every file under a directory, except the corruption marker.
 fn files(directory: &Path) -> Vec<(PathBuf, Vec<u8>)> {
     let paths = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
     let mut files: Vec<_> = paths
@@ -57,7 +57,7 @@ fn files(directory: &Path) -> Vec<(PathBuf, Vec<u8>)> {
 }
 
 #[test]
-fn a_damaged_page_of_a_journal_is_reported_and_nothing_is_changed() {
+fn corrupt_journal_page_is_reported_without_changing_any_file() {
     let place = tempfile::tempdir().unwrap();
     let directory = store(place.path());
     let journal = newest(&directory);
@@ -79,7 +79,7 @@ fn a_damaged_page_of_a_journal_is_reported_and_nothing_is_changed() {
 }
 
 #[test]
-fn a_commit_that_a_power_failure_cut_off_is_dropped_whole() {
+fn commit_torn_by_power_failure_is_discarded_entirely() {
     let place = tempfile::tempdir().unwrap();
     let directory = store(place.path());
     let journal = newest(&directory);
@@ -88,7 +88,7 @@ fn a_commit_that_a_power_failure_cut_off_is_dropped_whole() {
     let engine = open(&directory).unwrap();
     engine.commit(&[put(Space::Data, COMMITS, 50_000), put(Space::Hints, COMMITS, 20)]).unwrap();
     drop(engine);
-    // It was never flushed, and so never noted.
+    // A torn commit was never synced, so it was never recorded in this file.
     fs::write(directory.join("synced"), noted).unwrap();
     let whole = fs::read(&journal).unwrap();
     let start = usize::try_from(start).unwrap();
@@ -112,7 +112,7 @@ fn a_commit_that_a_power_failure_cut_off_is_dropped_whole() {
 }
 
 #[test]
-fn files_that_are_missing_or_damaged_are_reported() {
+fn missing_or_corrupt_files_are_reported() {
     let place = tempfile::tempdir().unwrap();
     let directory = store(place.path());
     let keyspace = |number: u32, file: &str| directory.join(format!("keyspaces/{number}/{file}"));
@@ -145,7 +145,7 @@ fn files_that_are_missing_or_damaged_are_reported() {
 }
 
 #[test]
-fn a_damaged_table_is_an_error_when_it_is_read_and_reported_from_then_on() {
+fn corrupt_table_fails_reads_and_is_reported_at_later_starts() {
     let place = tempfile::tempdir().unwrap();
     let directory = store(place.path());
     let engine = open(&directory).unwrap();
@@ -172,15 +172,16 @@ fn a_damaged_table_is_an_error_when_it_is_read_and_reported_from_then_on() {
     damage(&directory);
 }
 
-/// Journals that are complete have a length, and none of them may be missing.
+/// A sealed journal has a minimum length, and none may be missing.
 #[test]
-fn older_journals_are_read_too() {
+fn sealed_journals_are_verified_too() {
     let place = tempfile::tempdir().unwrap();
     let directory = place.path().join("data");
     let engine = open(&directory).unwrap();
-    // It stays in memory, and keeps all journals.
+    // This hint stays in its memtable, which prevents any journal from being deleted.
     engine.commit(&[put(Space::Hints, 1, 20)]).unwrap();
-    // The maintenance thread would flush it to delete the journals, so the test stops that thread and flushes only the data.
+    // The maintenance thread would flush the hint to delete the journals, so the test stops that thread and flushes only the
+    // data.
     let store = engine.store();
     store.lifecycle.close();
     let mut key = 0;
@@ -212,7 +213,7 @@ fn older_journals_are_read_too() {
     file.write_all_at(&[0; 4096], 30 << 20).unwrap();
     assert!(damage(&directory).contains("commits follow"));
     file.write_all_at(&page, 30 << 20).unwrap();
-    // Cut off in the middle, with and without zeros behind.
+    // Truncate the journal in the middle, with and without trailing zeros.
     fs::copy(path(1), &aside).unwrap();
     for length in [20 << 20, length] {
         file.set_len(20 << 20).unwrap();

@@ -1,4 +1,5 @@
-//! Large nodes, modelled with tiny tables: the cost of choosing and installing a compaction depends on the number of tables.
+//! Models large nodes with tiny tables. This works because the cost of choosing and installing a compaction depends on the number
+//! of tables.
 
 use super::*;
 use std::time::{Duration, Instant};
@@ -6,7 +7,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 const TERABYTE: u64 = 1_000_000_000_000;
 const TINY_TABLE_BYTES: u64 = 16 << 10;
-/// About this many entries fill a tiny table.
+/// Approximate number of entries in a tiny table.
 const ENTRIES_PER_TABLE: u64 = 32;
 
 fn tables_per_shard(node_bytes: u64) -> u64 {
@@ -15,11 +16,11 @@ fn tables_per_shard(node_bytes: u64) -> u64 {
 }
 
 #[test]
-fn shards_of_a_terabyte_stay_within_the_limit_on_tables() {
+fn shards_of_a_terabyte_node_stay_within_the_table_limit() {
     assert!((1..=1000).all(|thousandths| tables_per_shard(TERABYTE / 1000 * thousandths) <= TABLES_MAX));
 }
 
-/// Writes random keys with values that do not compress, and flushes them.
+/// Writes random keys with incompressible values, and flushes them.
 fn flush(tree: &Tree, numbers: std::ops::Range<u64>) {
     for number in numbers {
         let word = |word: u64| xxh3_64(&(number << 8 | word).to_be_bytes()).to_be_bytes();
@@ -29,12 +30,12 @@ fn flush(tree: &Tree, numbers: std::ops::Range<u64>) {
     tree.keyspace.tree.flush(&tree.keyspace.tree.get_flush_lock(), SeqNo::MAX).unwrap();
 }
 
-/// The shape for so much free space, with tiny tables.
+/// Returns the compaction parameters for the given free space, with tiny tables.
 fn tiny(available_bytes: u64) -> Shape {
     Shape { table_bytes: TINY_TABLE_BYTES, ..Shape::new(0, available_bytes) }
 }
 
-/// Loads a shard in small flushes. Returns the bytes that compactions wrote.
+/// Loads a shard in small flushes. Returns the number of bytes that compactions wrote.
 fn compacted_bytes(shape: Shape) -> u64 {
     let place = tempfile::tempdir().unwrap();
     let database = Database::builder(place.path()).open().unwrap();
@@ -53,12 +54,12 @@ fn compacted_bytes(shape: Shape) -> u64 {
 }
 
 #[test]
-fn compaction_writes_less_while_the_disk_has_room() {
+fn compaction_writes_less_while_the_disk_has_ample_space() {
     let [short, ample] = [(4 << 30) - 1, 4 << 30].map(|available_bytes| compacted_bytes(tiny(available_bytes)));
     assert!(0 < ample && ample < short * 3 / 4, "{ample} bytes with room, {short} without");
 }
 
-/// The longest time that a read of the tree takes while `work` runs.
+/// Returns the maximum latency of reads from the tree while `work` runs.
 fn longest_read(tree: &Tree, work: impl FnOnce() + Send) -> Duration {
     std::thread::scope(|threads| {
         let (work, mut longest) = (threads.spawn(work), Duration::ZERO);
