@@ -1,4 +1,4 @@
-//! The authority of one cluster: issues certificates for its members and for the operator.
+//! A cluster's certificate authority (CA), which issues certificates for the members and the operator.
 
 use crate::PkiError;
 use crate::verifier::{Role, role_name};
@@ -11,43 +11,43 @@ use rustls::pki_types::UnixTime;
 use std::net::IpAddr;
 use std::time::Duration;
 
-/// How long the certificate of an authority is valid. Its key never leaves the operator's Secret.
+/// Validity period of the CA certificate. The CA's key never leaves the operator's Secret.
 const AUTHORITY_VALIDITY: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
-/// Certificates are valid from this long before they are issued, for clocks that are behind.
+/// Certificates are backdated by this much, to tolerate clock skew.
 const CLOCK_TOLERANCE: Duration = Duration::from_secs(3600);
 
-/// An authority with its key (ECDSA P-256).
+/// A certificate authority and its private key (ECDSA P-256).
 pub struct Authority {
     certificate: String,
     cluster: String,
     issuer: Issuer<'static, KeyPair>,
 }
 
-/// Whom a certificate is for.
+/// The subject of a certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Subject {
-    /// What it may do in the cluster.
+    /// The subject's role in the cluster.
     pub role: Role,
-    /// DNS names by which clients reach it; `*.` at the beginning stands for one label.
+    /// DNS names that clients use to reach the subject. A leading `*.` is a wildcard for one label.
     pub dns_names: Vec<String>,
-    /// Addresses by which clients reach it.
+    /// IP addresses that clients use to reach the subject.
     pub addresses: Vec<IpAddr>,
 }
 
-/// A certificate and its key, both in PEM.
+/// A certificate and its private key, both in PEM format.
 #[derive(Clone)]
 pub struct Issued {
     /// The certificate.
     pub certificate: String,
-    /// Its private key.
+    /// The private key.
     pub key: String,
 }
 
 impl Authority {
-    /// A new authority for the cluster with this UID.
+    /// Creates a CA for the cluster with this UID.
     ///
     /// # Errors
-    /// [`PkiError::Issue`] when there is no randomness.
+    /// Fails with [`PkiError::Issue`] if the random number generator fails.
     pub fn create(cluster: &str, now: UnixTime) -> Result<Self, PkiError> {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
         let mut parameters = parameters(cluster);
@@ -56,22 +56,22 @@ impl Authority {
         Ok(Self { certificate, cluster: cluster.to_owned(), issuer: Issuer::new(parameters, key) })
     }
 
-    /// The authority with this certificate and key, as [`Authority::certificate`] and [`Authority::key`] gave them.
+    /// Loads a CA from the output of [`Authority::certificate`] and [`Authority::key`].
     ///
     /// # Errors
-    /// [`PkiError::Issue`] when the key cannot be read.
+    /// Fails with [`PkiError::Issue`] if the key cannot be parsed.
     pub fn load(cluster: &str, certificate: &str, key: &str) -> Result<Self, PkiError> {
         let issuer = Issuer::new(parameters(cluster), KeyPair::from_pem(key)?);
         Ok(Self { certificate: certificate.to_owned(), cluster: cluster.to_owned(), issuer })
     }
 
-    /// Its certificate, in PEM.
+    /// Returns the CA certificate in PEM format.
     #[must_use]
     pub fn certificate(&self) -> &str {
         &self.certificate
     }
 
-    /// Its private key, in PEM.
+    /// Returns the CA's private key in PEM format.
     #[must_use]
     pub fn key(&self) -> String {
         self.issuer.key().serialize_pem()
@@ -80,7 +80,7 @@ impl Authority {
     /// Issues a certificate with a new key.
     ///
     /// # Errors
-    /// [`PkiError::Issue`] when a name cannot stand in a certificate.
+    /// Fails with [`PkiError::Issue`] if a name is not valid in a certificate.
     pub fn issue(&self, subject: &Subject, now: UnixTime, validity: Duration) -> Result<Issued, PkiError> {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
         let mut parameters = CertificateParams::default();
@@ -102,12 +102,12 @@ impl Authority {
     }
 }
 
-/// What is the same each time that the authority of a cluster is loaded.
+/// Returns the parameters of a cluster's CA certificate, except its validity. They are identical each time the CA is loaded.
 fn parameters(cluster: &str) -> CertificateParams {
     let mut parameters = CertificateParams::default();
     parameters.distinguished_name = DistinguishedName::new();
     parameters.distinguished_name.push(DnType::CommonName, format!("annulus cluster {cluster}"));
-    // It issues for members only: none of them may be an authority itself.
+    // Path length 0: the CA issues only end-entity certificates, so no member can act as a CA.
     parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     parameters

@@ -1,4 +1,4 @@
-//! What a member is given: four files, which are the keys of a Secret too.
+//! A member's credentials: four files, whose names are also the keys of a Secret.
 
 use crate::pem::read_from;
 use crate::{Authority, Issued, PkiError, RingSigner, Subject};
@@ -13,21 +13,20 @@ use std::time::Duration;
 /// Names of the files, in the order of [`Bundle`]'s fields.
 const NAMES: [&str; 4] = ["ca.crt", "tls.crt", "tls.key", "ring.pub"];
 
-/// The files of a member.
+/// The contents of a member's credential files.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Bundle {
-    /// `ca.crt`: certificates of the authorities whose members are let in, in PEM. There are several while the cluster
-    /// changes from one to the next.
+    /// `ca.crt`: the trusted CA certificates, in PEM format. There are several during a CA rotation.
     pub authorities: String,
-    /// `tls.crt`: the member's own certificate, in PEM.
+    /// `tls.crt`: the member's own certificate, in PEM format.
     pub certificate: String,
-    /// `tls.key`: its private key, in PEM.
+    /// `tls.key`: the member's private key, in PEM format.
     pub key: String,
-    /// `ring.pub`: public keys that may have signed a ring, one a line; see [`crate::RingKeys`].
+    /// `ring.pub`: the public keys that are trusted to sign rings, one per line. See [`crate::RingKeys`].
     pub ring_keys: String,
 }
 
-/// Without the private key.
+/// Omits the private key.
 impl fmt::Debug for Bundle {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { authorities, certificate, key: _, ring_keys } = self;
@@ -38,10 +37,10 @@ impl fmt::Debug for Bundle {
 }
 
 impl Bundle {
-    /// What a new member of a cluster gets.
+    /// Issues the credentials for a new member of a cluster.
     ///
     /// # Errors
-    /// Those of [`Authority::issue`].
+    /// Fails if [`Authority::issue`] fails.
     pub fn issue(
         authority: &Authority,
         signer: &RingSigner,
@@ -54,19 +53,19 @@ impl Bundle {
         Ok(Self { authorities, certificate, key, ring_keys })
     }
 
-    /// A short text that differs when anything in it does but the private key.
+    /// Returns a short digest of all files except the private key.
     #[must_use]
     pub fn fingerprint(&self) -> String {
         let Self { authorities, certificate, key: _, ring_keys } = self;
         let mut context = ring::digest::Context::new(&ring::digest::SHA256);
-        // No part holds a zero.
+        // A NUL byte is an unambiguous separator, because no part contains one.
         [authorities, certificate, ring_keys]
             .iter()
             .for_each(|part| context.update(format!("{part}\0").as_bytes()));
         BASE64_STANDARD.encode(&context.finish().as_ref()[..16])
     }
 
-    /// Its files by name.
+    /// Returns the name and the contents of each file.
     #[must_use]
     pub fn files(&self) -> [(&'static str, &str); 4] {
         let Self { authorities, certificate, key, ring_keys } = self;
@@ -74,10 +73,10 @@ impl Bundle {
         [(first, authorities), (second, certificate), (third, key), (fourth, ring_keys)]
     }
 
-    /// Made of what `file` finds under each name.
+    /// Builds a bundle by calling `file` with each file name to get its contents.
     ///
     /// # Errors
-    /// The first error of `file`.
+    /// Returns the first error from `file`.
     pub fn from_files<E>(mut file: impl FnMut(&'static str) -> Result<String, E>) -> Result<Self, E> {
         let [first, second, third, fourth] = NAMES;
         Ok(Self {
@@ -88,18 +87,18 @@ impl Bundle {
         })
     }
 
-    /// Reads the files of a folder.
+    /// Reads the files from a directory.
     ///
     /// # Errors
-    /// [`PkiError::File`] when one of them cannot be read.
+    /// Fails with [`PkiError::File`] if a file cannot be read.
     pub fn read(folder: &Path) -> Result<Self, PkiError> {
         Self::from_files(read_from(folder))
     }
 
-    /// Writes the files into a folder, which is made if it is not there. Only the owner may read them.
+    /// Writes the files to a directory, creating it if necessary. Only the owner can read them.
     ///
     /// # Errors
-    /// [`PkiError::File`] when one of them cannot be written; those before it are.
+    /// Fails with [`PkiError::File`] if a file cannot be written. The preceding files have already been written in that case.
     pub fn write(&self, folder: &Path) -> Result<(), PkiError> {
         use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
         let failed = |path: &Path| {

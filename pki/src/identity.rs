@@ -1,4 +1,4 @@
-//! The identity of one member: its certificate, and whom it lets in, as configurations of rustls.
+//! A member's TLS identity: builds rustls configurations from its certificate and the CAs that it trusts.
 
 use crate::bundle::Bundle;
 use crate::pem::{certificates, private_key};
@@ -13,7 +13,7 @@ use rustls::version::TLS13;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use std::sync::Arc;
 
-/// A certificate that is valid, its key, and the authorities that are trusted.
+/// A validated certificate, its private key, and the trusted CAs.
 pub struct Identity {
     cluster: String,
     provider: Arc<CryptoProvider>,
@@ -22,11 +22,11 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// Reads a bundle and checks that it can be used now: the certificate is the key's, comes from one of the
-    /// authorities, and names a role in this cluster.
+    /// Parses and validates a bundle. The certificate must be valid at `now`, match the key, be issued by a trusted CA, and name
+    /// a role in this cluster.
     ///
     /// # Errors
-    /// [`PkiError`]: what is wrong with it.
+    /// Fails with a [`PkiError`] if any of these checks fails.
     pub fn new(cluster: &str, bundle: &Bundle, now: UnixTime) -> Result<Self, PkiError> {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let mut roots = RootCertStore::empty();
@@ -34,7 +34,7 @@ impl Identity {
             roots.add(authority)?;
         }
         let chain = certificates("tls.crt", &bundle.certificate)?;
-        // Fails if the key is another certificate's.
+        // Fails if the key does not match the certificate.
         let certificate = Arc::new(CertifiedKey::from_der(chain, private_key(&bundle.key)?, &provider)?);
         let verifier = Arc::new(MemberVerifier::new(cluster, roots, provider.clone())?);
         let identity = Self { cluster: cluster.to_owned(), provider, verifier, certificate };
@@ -42,10 +42,10 @@ impl Identity {
         Ok(identity)
     }
 
-    /// Whether others let this member in at that time.
+    /// Checks that peers would accept this member's certificate at `time`.
     ///
     /// # Errors
-    /// [`PkiError::Certificate`] when they do not.
+    /// Fails with `PkiError::NoRole` or [`PkiError::Certificate`] if they would reject it.
     pub fn check(&self, time: UnixTime) -> Result<(), PkiError> {
         use rustls::server::danger::ClientCertVerifier;
         let (first, rest) = self.certificate.cert.split_first().ok_or(rustls::Error::NoCertificatesPresented)?;
@@ -55,23 +55,23 @@ impl Identity {
         Ok(self.verifier.verify_client_cert(first, rest, time).map(|_| ())?)
     }
 
-    /// DNS names in its certificate.
+    /// Returns the DNS names in the certificate.
     #[must_use]
     pub fn dns_names(&self) -> Vec<String> {
         let first = self.certificate.cert.first().and_then(|first| webpki::EndEntityCert::try_from(first).ok());
         first.map(|first| first.valid_dns_names().map(str::to_owned).collect()).unwrap_or_default()
     }
 
-    /// The role of a peer, from the certificate that it has shown in a handshake with this identity.
+    /// Returns a peer's role, given the certificates that it presented in a handshake with this identity.
     #[must_use]
     pub fn role_of(&self, certificates: Option<&[CertificateDer<'_>]>) -> Option<Role> {
         role(&self.cluster, certificates?.first()?)
     }
 
-    /// For connections that members open to nodes.
+    /// Returns the client configuration for connections from a member to a node.
     ///
     /// # Errors
-    /// [`PkiError::Certificate`] when the provider lacks a protocol version, which no input causes.
+    /// Fails with [`PkiError::Certificate`] if the crypto provider does not support the TLS version. No input can cause this.
     pub fn member_client(&self) -> Result<ClientConfig, PkiError> {
         let builder =
             ClientConfig::builder_with_provider(self.provider.clone()).with_protocol_versions(&[&TLS13])?;
@@ -79,15 +79,16 @@ impl Identity {
         let builder = builder.dangerous().with_custom_certificate_verifier(self.verifier.clone());
         let mut configuration = builder.with_client_cert_resolver(certificate);
         configuration.enable_sni = false;
-        // A resumed session would not be verified again, and connections between members last.
+        // A resumed session would skip certificate verification. Connections between members are long-lived, so resumption would
+        // gain little.
         configuration.resumption = Resumption::disabled();
         Ok(configuration)
     }
 
-    /// For connections of members to this node.
+    /// Returns the server configuration for connections from members to this node.
     ///
     /// # Errors
-    /// As [`Identity::member_client`].
+    /// See [`Identity::member_client`].
     pub fn member_server(&self) -> Result<ServerConfig, PkiError> {
         let builder =
             ServerConfig::builder_with_provider(self.provider.clone()).with_protocol_versions(&[&TLS13])?;
@@ -98,10 +99,10 @@ impl Identity {
         Ok(configuration)
     }
 
-    /// For connections of clients to this node. They show no certificate.
+    /// Returns the server configuration for connections from clients, which present no certificate.
     ///
     /// # Errors
-    /// As [`Identity::member_client`].
+    /// See [`Identity::member_client`].
     pub fn client_server(&self) -> Result<ServerConfig, PkiError> {
         configuration(self.certificate.clone(), self.provider.clone())
     }

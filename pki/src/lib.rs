@@ -1,12 +1,12 @@
-//! Identities in a cluster: its certificate authority, the certificates of its members, and the signatures of its rings.
+//! A cluster's public key infrastructure: its certificate authority (CA), its members' certificates, and ring signatures.
 //!
-//! Each cluster has an [`Authority`] of its own, whose key only the operator has. It issues certificates that name the
-//! cluster and a [`Role`] in it; [`Identity`] makes of one what rustls needs, and lets in only peers of the same cluster.
-//! Ring documents carry a signature of the operator's [`RingSigner`], which members check with [`RingKeys`]. A member
-//! finds all of it in one [`Bundle`] of files, which [`Reloading`] reads again while the member runs. Clients may be shown another
-//! certificate, a [`ServerCertificate`], from whom they trust anyway.
+//! Each cluster has its own [`Authority`], whose private key only the operator has. It issues certificates that name the cluster
+//! and a [`Role`] in it. [`Identity`] turns such a certificate into rustls configurations that accept only peers of the same
+//! cluster. The operator signs ring documents with its [`RingSigner`], and members verify them with [`RingKeys`]. A member
+//! receives its credentials as one [`Bundle`] of files, which [`Reloading`] reloads at run time. A node can present a different
+//! certificate to clients, a [`ServerCertificate`] from a CA that they already trust.
 //!
-//! Nothing here opens a connection or reads a clock: time is an argument, and files are the only input and output.
+//! This crate opens no connections and reads no clock: time is an argument, and its only I/O is on files.
 #![forbid(unsafe_code)]
 
 mod authority;
@@ -29,32 +29,32 @@ pub use verifier::Role;
 
 use std::path::PathBuf;
 
-/// Why a certificate, a key or a signature cannot be made or used. What was in use before stays in use.
+/// An error in creating or loading a certificate, a key or a signature. The previous credentials stay in use.
 #[derive(Debug, thiserror::Error)]
 pub enum PkiError {
     /// A file cannot be read or written.
     #[error("{}: {source}", path.display())]
     File {
-        /// Which file.
+        /// The path of the file.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         source: std::io::Error,
     },
-    /// A text is not what it should be.
+    /// A certificate or a key cannot be parsed.
     #[error("{what} cannot be read: {why}")]
     Unreadable {
-        /// What should be there.
+        /// The name of the file.
         what: &'static str,
-        /// What is wrong with it.
+        /// The parse error.
         why: String,
     },
-    /// The certificate is another cluster's, or none of a member.
+    /// The certificate belongs to another cluster, or is not a member's certificate.
     #[error("the certificate names no role in cluster {0}")]
     NoRole(String),
-    /// A certificate or a key could not be made.
+    /// A certificate or a key could not be created, or a signing key could not be parsed.
     #[error("making a certificate failed: {0}")]
     Issue(#[from] rcgen::Error),
-    /// The certificate is not valid now, is not the key's, or comes from another authority.
+    /// The certificate is expired or not yet valid, does not match the key, or was issued by an untrusted CA.
     #[error("the certificate cannot be used: {0}")]
     Certificate(#[from] rustls::Error),
 }

@@ -1,4 +1,4 @@
-//! Keys and certificates as text, and the files that hold them.
+//! Reads and parses PEM files with keys and certificates.
 
 use crate::PkiError;
 use rustls::pki_types::pem::PemObject;
@@ -6,8 +6,8 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use std::fs;
 use std::path::Path;
 
-/// Reads files of a folder by their names. They belong together: Kubernetes replaces all files of a mounted Secret at once, by another
-/// target of the link `..data`.
+/// Returns a function that reads files from a directory by name. Kubernetes updates a mounted Secret atomically by changing the
+/// symlink `..data`. The link is resolved only once, so that all files come from the same version of the Secret.
 pub(crate) fn read_from(folder: &Path) -> impl Fn(&'static str) -> Result<String, PkiError> {
     let folder = fs::canonicalize(folder.join("..data")).unwrap_or_else(|_| folder.to_owned());
     move |name| {
@@ -16,12 +16,12 @@ pub(crate) fn read_from(folder: &Path) -> impl Fn(&'static str) -> Result<String
     }
 }
 
-/// The private key of a PEM text.
+/// Parses a private key in PEM format.
 pub(crate) fn private_key(text: &str) -> Result<PrivateKeyDer<'static>, PkiError> {
     PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|error| unreadable("tls.key", &error))
 }
 
-/// The certificates of a PEM text, of which there must be one at least.
+/// Parses certificates in PEM format. Fails if there are none.
 pub(crate) fn certificates(what: &'static str, text: &str) -> Result<Vec<CertificateDer<'static>>, PkiError> {
     let read: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
     let read = read.map_err(|error| unreadable(what, &error))?;

@@ -1,4 +1,4 @@
-//! Credentials that are replaced while they are in use.
+//! Reloads credentials at run time.
 
 use crate::{Bundle, Identity, PkiError, RingKeys};
 use arc_swap::ArcSwap;
@@ -7,32 +7,33 @@ use rustls::{ClientConfig, ServerConfig};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// All that a node needs of its [`Bundle`]. It is replaced as a whole, so that no connection mixes old and new.
+/// The TLS configurations and ring keys that a node derives from its [`Bundle`]. They are replaced atomically, so that no
+/// connection mixes old and new credentials.
 pub struct Credentials {
     bundle: Bundle,
-    /// Who this node is, and whom it lets in.
+    /// This node's certificate and the CAs that it trusts.
     pub identity: Identity,
-    /// For connections to other nodes.
+    /// For outgoing connections to other nodes.
     pub member_client: Arc<ClientConfig>,
-    /// For connections of other nodes and the operator.
+    /// For incoming connections from other nodes and the operator.
     pub member_server: Arc<ServerConfig>,
-    /// For connections of clients.
+    /// For incoming connections from clients.
     pub client_server: Arc<ServerConfig>,
-    /// What rings are signed by.
+    /// The public keys that verify ring signatures.
     pub ring_keys: RingKeys,
 }
 
 impl Credentials {
-    /// [`Bundle::fingerprint`] of what they were made of.
+    /// Returns the [`Bundle::fingerprint`] of the underlying bundle.
     #[must_use]
     pub fn fingerprint(&self) -> String {
         self.bundle.fingerprint()
     }
 
-    /// Reads a bundle, and checks that it can be used now.
+    /// Parses a bundle, and checks that it is valid at `now`.
     ///
     /// # Errors
-    /// [`PkiError`]: what is wrong with it.
+    /// Fails with a [`PkiError`] if the bundle is invalid.
     pub fn new(cluster: &str, bundle: Bundle, now: UnixTime) -> Result<Self, PkiError> {
         let identity = Identity::new(cluster, &bundle, now)?;
         Ok(Self {
@@ -46,7 +47,7 @@ impl Credentials {
     }
 }
 
-/// The credentials in a folder, as they were when it was last read and found good.
+/// The last valid credentials that were read from a directory.
 pub struct Reloading {
     folder: PathBuf,
     cluster: String,
@@ -54,30 +55,30 @@ pub struct Reloading {
 }
 
 impl Reloading {
-    /// Reads the folder of a member of this cluster for the first time.
+    /// Loads the initial credentials of a member of this cluster from a directory.
     ///
     /// # Errors
-    /// [`PkiError`] when what is there cannot be used.
+    /// Fails with a [`PkiError`] if the files are unreadable or invalid.
     pub fn open(folder: PathBuf, cluster: &str, now: UnixTime) -> Result<Self, PkiError> {
         let credentials = Credentials::new(cluster, Bundle::read(&folder)?, now)?;
         Ok(Self { folder, cluster: cluster.to_owned(), current: ArcSwap::from_pointee(credentials) })
     }
 
-    /// The credentials in force.
+    /// Returns the current credentials.
     #[must_use]
     pub fn current(&self) -> Arc<Credentials> {
         self.current.load_full()
     }
 
-    /// Reads the folder again. Returns whether other credentials are in force since.
+    /// Rereads the directory. Returns whether the credentials were replaced.
     ///
     /// # Errors
-    /// [`PkiError`] when what is there now cannot be used; the credentials before stay in force.
+    /// Fails with a [`PkiError`] if the files are unreadable or invalid. The previous credentials then stay in use.
     pub fn reload(&self, now: UnixTime) -> Result<bool, PkiError> {
         let bundle = Bundle::read(&self.folder)?;
         let current = self.current.load();
         if bundle == current.bundle {
-            // It may have run out while nothing replaced it.
+            // The certificate may have expired without being renewed.
             current.identity.check(now)?;
             return Ok(false);
         }

@@ -1,4 +1,4 @@
-//! Signatures of ring documents: Ed25519 over the very bytes that are stored and passed on.
+//! Signatures of ring documents: Ed25519 over the exact bytes that nodes store and forward.
 
 use crate::PkiError;
 use base64::Engine;
@@ -13,52 +13,52 @@ const PUBLIC_KEY_BYTES: usize = 32;
 pub struct RingSigner(KeyPair);
 
 impl RingSigner {
-    /// With a new key.
+    /// Creates a signer with a new key.
     ///
     /// # Errors
-    /// [`PkiError::Issue`] when there is no randomness.
+    /// Fails with [`PkiError::Issue`] if the random number generator fails.
     pub fn create() -> Result<Self, PkiError> {
         Ok(Self(KeyPair::generate_for(&PKCS_ED25519)?))
     }
 
-    /// With the key that [`RingSigner::key`] gave.
+    /// Loads a signer from the output of [`RingSigner::key`].
     ///
     /// # Errors
-    /// [`PkiError::Issue`] when it cannot be read.
+    /// Fails with [`PkiError::Issue`] if the key cannot be parsed.
     pub fn load(key: &str) -> Result<Self, PkiError> {
         Ok(Self(KeyPair::from_pem_and_sign_algo(key, &PKCS_ED25519)?))
     }
 
-    /// Its private key, in PEM.
+    /// Returns the private key in PEM format.
     #[must_use]
     pub fn key(&self) -> String {
         self.0.serialize_pem()
     }
 
-    /// Its public key: a line of `ring.pub`, without its end.
+    /// Returns the public key as a line of `ring.pub`, without the newline.
     #[must_use]
     pub fn public_key(&self) -> String {
         BASE64_STANDARD.encode(self.0.public_key_raw())
     }
 
-    /// The signature of a document. The same document always has the same.
+    /// Signs a document. The signature is deterministic.
     ///
     /// # Errors
-    /// None with an Ed25519 key.
+    /// Never fails with an Ed25519 key.
     pub fn sign(&self, document: &[u8]) -> Result<Vec<u8>, PkiError> {
         Ok(self.0.sign(document)?)
     }
 }
 
-/// The keys that may have signed a ring.
+/// The public keys that are trusted to sign rings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RingKeys(Vec<Vec<u8>>);
 
 impl RingKeys {
-    /// Reads public keys, one a line in Base64. There must be one at least.
+    /// Parses Base64-encoded public keys, one per line.
     ///
     /// # Errors
-    /// [`PkiError::Unreadable`] when there is none, or a line is no key.
+    /// Fails with [`PkiError::Unreadable`] if there are no keys, or a line is not a valid key.
     pub fn parse(text: &str) -> Result<Self, PkiError> {
         let unreadable = |why: &str| PkiError::Unreadable { what: "ring.pub", why: why.to_owned() };
         let lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
@@ -70,7 +70,7 @@ impl RingKeys {
         if keys.is_empty() { Err(unreadable("it holds no key")) } else { Ok(Self(keys)) }
     }
 
-    /// Whether one of the keys has signed this document.
+    /// Returns whether the signature of the document is valid for any of the keys.
     #[must_use]
     pub fn verify(&self, document: &[u8], signature: &[u8]) -> bool {
         self.0.iter().any(|key| UnparsedPublicKey::new(&ED25519, key).verify(document, signature).is_ok())

@@ -1,4 +1,5 @@
-//! The certificate that clients are shown, where it is not the cluster's own: from whom they trust anyway.
+//! An optional server certificate for client connections, issued by a CA that the clients already trust instead of the cluster's
+//! own.
 
 use crate::PkiError;
 use crate::pem::{certificates, private_key, read_from};
@@ -13,15 +14,16 @@ use std::sync::Arc;
 use webpki::{EndEntityCert, KeyUsage};
 
 const HTTP_2: &[u8] = b"h2";
-/// Protocols offered to clients: gRPC libraries require HTTP/2 to be negotiated. Redis clients name none, except sidecars.
+/// The ALPN protocols offered to clients. gRPC libraries require HTTP/2 to be negotiated. Redis clients request no protocol,
+/// except for sidecars.
 const PROTOCOLS: [&[u8]; 2] = [SIDECAR_PROTOCOL, HTTP_2];
-/// Names of the files, which are the keys of Kubernetes' Secrets for TLS.
+/// The file names, which match the keys of a Kubernetes TLS Secret.
 const FILES: [&str; 2] = ["tls.crt", "tls.key"];
 
-/// TLS settings of a server whose clients have no certificates.
+/// Returns the TLS configuration for a server that does not request client certificates.
 ///
 /// # Errors
-/// [`PkiError::Certificate`] when the provider lacks a protocol version, which no input causes.
+/// Fails with [`PkiError::Certificate`] if the crypto provider does not support the TLS versions. No input can cause this.
 pub(crate) fn configuration(
     certificate: Arc<CertifiedKey>,
     provider: Arc<CryptoProvider>,
@@ -33,14 +35,14 @@ pub(crate) fn configuration(
     Ok(configuration)
 }
 
-/// What sidecars speak: Redis' protocol, and they go on at another node where one ends. They are shown the cluster's own certificate,
-/// whatever others are shown, since they trust that one alone.
+/// The ALPN protocol of sidecars, which use the Redis protocol and fail over to another node when one stops. Nodes always present
+/// the cluster's own certificate to sidecars, because they trust only the cluster's CA.
 pub const SIDECAR_PROTOCOL: &[u8] = b"annulus";
 
-/// TLS settings of a client that trusts these authorities, as the `ConfigMap` for clients has them in `ca.crt`.
+/// Returns the TLS configuration for a client that trusts `authorities`, the contents of `ca.crt` in the `ConfigMap` for clients.
 ///
 /// # Errors
-/// [`PkiError`] when there is no certificate in the text, or one cannot be used.
+/// Fails with a [`PkiError`] if the text contains no certificate, or an invalid one.
 pub fn client_configuration(authorities: &str) -> Result<ClientConfig, PkiError> {
     let mut roots = RootCertStore::empty();
     for authority in certificates("ca.crt", authorities)? {
@@ -49,12 +51,12 @@ pub fn client_configuration(authorities: &str) -> Result<ClientConfig, PkiError>
     let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
     let builder = builder.with_protocol_versions(&[&TLS13])?;
     let mut configuration = builder.with_root_certificates(roots).with_no_client_auth();
-    // A server has to know one of them, and nodes of earlier commits know HTTP/2 alone.
+    // The server must support one of the offered protocols, and older nodes support only HTTP/2.
     configuration.alpn_protocols = PROTOCOLS.map(<[u8]>::to_vec).to_vec();
     Ok(configuration)
 }
 
-/// The certificate in a folder, as it was when it was last read and found good.
+/// The last valid server certificate that was read from a directory.
 pub struct ServerCertificate {
     folder: PathBuf,
     current: ArcSwapOption<Current>,
@@ -67,22 +69,22 @@ struct Current {
 }
 
 impl ServerCertificate {
-    /// Not read yet.
+    /// Creates an instance without a certificate. Call `reload` to read it.
     #[must_use]
     pub fn new(folder: PathBuf) -> Self {
         Self { folder, current: ArcSwapOption::empty() }
     }
 
-    /// How the certificate in force is shown; `None`: there was never a good one.
+    /// Returns the TLS configuration with the current certificate, or `None` if no valid certificate has been loaded yet.
     #[must_use]
     pub fn configuration(&self) -> Option<Arc<ServerConfig>> {
         self.current.load().as_ref().map(|current| current.configuration.clone())
     }
 
-    /// Reads the folder again. Returns whether another certificate is in force since.
+    /// Rereads the directory. Returns whether the certificate was replaced.
     ///
     /// # Errors
-    /// [`PkiError`] when what is there now cannot be used; the certificate before stays in force.
+    /// Fails with a [`PkiError`] if the files are unreadable or invalid. The previous certificate then stays in use.
     pub fn reload(&self, now: UnixTime) -> Result<bool, PkiError> {
         let read = read_from(&self.folder);
         let files = [read(FILES[0])?, read(FILES[1])?];
@@ -95,7 +97,7 @@ impl ServerCertificate {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let [certificate, key] = &files;
         let chain = certificates(FILES[0], certificate)?;
-        // Fails if the key is another certificate's.
+        // Fails if the key does not match the certificate.
         let certificate = Arc::new(CertifiedKey::from_der(chain, private_key(key)?, &provider)?);
         check(&certificate, now)?;
         let configuration = Arc::new(configuration(certificate.clone(), provider)?);
@@ -103,21 +105,22 @@ impl ServerCertificate {
         Ok(true)
     }
 
-    /// Whether the certificate in force is valid at that time.
+    /// Checks that the current certificate is valid at `time`. Succeeds if no certificate is loaded.
     ///
     /// # Errors
-    /// [`PkiError::Certificate`] when it is not; there is no error where there is no certificate.
+    /// Fails with [`PkiError::Certificate`] if the certificate is expired or not yet valid.
     pub fn check(&self, time: UnixTime) -> Result<(), PkiError> {
         self.current.load().as_ref().map_or(Ok(()), |current| check(&current.certificate, time))
     }
 }
 
-/// Whether a certificate is valid at that time. Whom it is from is for clients to judge, and they trust whom they like.
+/// Checks only a certificate's validity period. Whether to trust its issuer is up to the clients.
 fn check(certificate: &CertifiedKey, time: UnixTime) -> Result<(), PkiError> {
     let first = certificate.cert.first().ok_or(rustls::Error::NoCertificatesPresented)?;
     let parsed = EndEntityCert::try_from(first).map_err(|_| rustls::Error::from(CertificateError::BadEncoding))?;
     let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms.all;
-    // Without a trusted authority it ends in an error in any case; times are checked first.
+    // Without trust anchors, verification always fails. But it checks the validity period first, so the error shows whether that
+    // is the problem.
     let verified = parsed.verify_for_usage(algorithms, &[], &[], time, KeyUsage::server_auth(), None, None);
     let error = match verified.err() {
         Some(webpki::Error::CertExpired { time, not_after }) => {

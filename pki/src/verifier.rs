@@ -1,4 +1,4 @@
-//! Accepts peers with a certificate of the cluster's authority that names this cluster and an accepted role.
+//! Verifies peers: a certificate must be issued by the cluster's CA, and name this cluster and an accepted role.
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::CryptoProvider;
@@ -11,12 +11,12 @@ use rustls::{
 use std::fmt;
 use std::sync::Arc;
 
-/// What the holder of a certificate may do in its cluster.
+/// The role that a certificate grants in its cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// Speak to nodes as their peer, and serve peers and clients.
+    /// May connect to nodes as a peer, and serve peers and clients.
     Node,
-    /// Ask nodes how they are, and hand them rings.
+    /// May query the status of nodes and send them rings.
     Operator,
 }
 
@@ -29,21 +29,21 @@ impl fmt::Display for Role {
     }
 }
 
-/// The URI by which a certificate names a role in a cluster.
+/// Returns the subject alternative name (a URI) that identifies a role in a cluster.
 pub(crate) fn role_name(cluster: &str, role: Role) -> String {
     format!("annulus://{cluster}/{role}")
 }
 
-/// A certificate of the cluster's authority that gives its holder no role there.
+/// The error for a certificate that the cluster's CA issued, but that grants no accepted role.
 #[derive(Debug, thiserror::Error)]
 #[error("the certificate names no accepted role in cluster {0}")]
 struct NoRole(String);
 
-/// The role that a certificate names in this cluster. Whether it may be believed is for the verifier to say.
+/// Returns the role that a certificate names in this cluster. Does not verify the certificate.
 pub(crate) fn role(cluster: &str, certificate: &CertificateDer<'_>) -> Option<Role> {
     let certificate = webpki::EndEntityCert::try_from(certificate).ok()?;
     let names: Vec<&str> = certificate.valid_uri_names().collect();
-    // A certificate with both roles is none that the operator issues.
+    // The operator never issues a certificate with both roles.
     match [Role::Node, Role::Operator].map(|role| names.contains(&role_name(cluster, role).as_str())) {
         [true, false] => Some(Role::Node),
         [false, true] => Some(Role::Operator),
@@ -51,8 +51,8 @@ pub(crate) fn role(cluster: &str, certificate: &CertificateDer<'_>) -> Option<Ro
     }
 }
 
-/// Verifies members to each other, in both directions: their certificates are for servers and clients alike. Host names do not matter:
-/// all nodes share their certificate, and the ring and the first frame of a stream say which node is meant.
+/// Verifies both sides of mutual TLS between members, which use one certificate as server and as client. Host names are not
+/// checked, because all nodes share a certificate. The ring and the first frame of a stream identify the intended node.
 #[derive(Debug)]
 pub(crate) struct MemberVerifier {
     cluster: String,
@@ -66,7 +66,7 @@ impl MemberVerifier {
         Ok(Self { cluster: cluster.to_owned(), clients })
     }
 
-    /// Whether the certificate names one of these roles in this cluster, and is valid at that time.
+    /// Checks that the certificate is trusted, is valid at `now`, and names one of the `accepted` roles in this cluster.
     fn verify(
         &self,
         certificate: &CertificateDer<'_>,
@@ -85,7 +85,7 @@ impl MemberVerifier {
     }
 }
 
-/// Signatures of handshakes are verified in the same way in both directions.
+/// Implements the verification of handshake signatures, which is identical for clients and servers.
 macro_rules! signatures_of_handshakes {
     () => {
         fn verify_tls12_signature(

@@ -1,4 +1,4 @@
-//! What makes credentials good, and what becomes of bad ones.
+//! Tests of validating and reloading credentials.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests may panic")]
 
 use annulus_pki::{
@@ -23,7 +23,7 @@ fn issue(authority: &Authority) -> Bundle {
 }
 
 #[test]
-fn a_certificate_is_good_in_its_cluster_until_it_runs_out() {
+fn certificate_is_valid_only_in_its_cluster_and_until_it_expires() {
     let authority = Authority::create(CLUSTER, after(0)).unwrap();
     let bundle = issue(&authority);
     let identity = Identity::new(CLUSTER, &bundle, after(0)).unwrap();
@@ -42,7 +42,7 @@ fn a_certificate_is_good_in_its_cluster_until_it_runs_out() {
 }
 
 #[test]
-fn an_authority_is_the_same_when_it_is_loaded_again() {
+fn reloaded_authority_issues_certificates_that_the_original_verifies() {
     let authority = Authority::create(CLUSTER, after(0)).unwrap();
     let again = Authority::load(CLUSTER, authority.certificate(), &authority.key()).unwrap();
     let bundle = Bundle { authorities: authority.certificate().to_owned(), ..issue(&again) };
@@ -50,7 +50,7 @@ fn an_authority_is_the_same_when_it_is_loaded_again() {
 }
 
 #[test]
-fn a_ring_is_the_operators_to_the_last_byte() {
+fn ring_signature_verifies_only_for_exact_bytes_and_trusted_key() {
     let signer = RingSigner::create().unwrap();
     let signer = RingSigner::load(&signer.key()).unwrap();
     let signature = signer.sign(b"ring").unwrap();
@@ -64,7 +64,7 @@ fn a_ring_is_the_operators_to_the_last_byte() {
 }
 
 #[test]
-fn bad_files_leave_the_credentials_as_they_were() {
+fn invalid_files_leave_current_credentials_in_use() {
     let folder = tempfile::tempdir().unwrap();
     let authority = Authority::create(CLUSTER, after(0)).unwrap();
     let (first, second) = (issue(&authority), issue(&authority));
@@ -83,11 +83,11 @@ fn bad_files_leave_the_credentials_as_they_were() {
 }
 
 #[test]
-fn a_certificate_for_clients_is_kept_until_there_is_a_better_one() {
+fn server_certificate_is_replaced_only_by_a_valid_one() {
     let folder = tempfile::tempdir().unwrap();
     let certificate = ServerCertificate::new(folder.path().to_owned());
     assert!(certificate.reload(after(0)).is_err() && certificate.configuration().is_none(), "there is none yet");
-    // From an unknown authority, and without a role in the cluster.
+    // These certificates come from an unknown CA, and have no role in the cluster.
     let issue = |days| {
         let authority = Authority::create("elsewhere", after(days)).unwrap();
         Bundle::issue(&authority, &RingSigner::create().unwrap(), &subject(), after(days), DAY * 30).unwrap()
