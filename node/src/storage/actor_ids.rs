@@ -1,4 +1,5 @@
-//! Numbers that set each beginning of an actor apart from all others of the same data directory.
+//! Allocates *births*: the numbers that distinguish the actors of one data directory. An actor ID consists of an incarnation and
+//! a birth.
 
 use annulus_engine::{Change, Engine, EngineError, Space};
 use bytes::Bytes;
@@ -6,48 +7,48 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Low bits of a birth: its number within its series.
+/// Number of low bits of a birth that hold its counter within a series.
 const COUNTER_BITS: u32 = 31;
 
 const SERIES_KEY: &[u8] = b"births";
 
-/// The first series that grows. The last that was taken is recorded under the key.
+/// The first monotonic series. The most recently reserved monotonic series is stored under `GROWING_KEY`.
 const GROWING: u64 = (1 << 32) + 1;
 const GROWING_KEY: &[u8] = b"growing-births";
-/// Clocks of later seconds, from the year 2104 on, count as this one, which leaves series for many more starts.
+/// Upper limit for the clock's seconds, reached in the year 2104. It leaves series for many more starts, even if a clock is far
+/// ahead.
 const SECONDS_MAX: u64 = (1 << 32) - (1 << 26);
 
-/// Source of births: 64-bit numbers that grow while the process runs and are never handed out twice.
+/// Allocates births: 64-bit numbers that increase while the process runs, and are never issued twice.
 ///
-/// A birth is a series (33 bits) and a counter (31 bits). Every start takes a series that no start before it has
-/// taken: the first free one from a random 32-bit number on, recorded durably before its first birth is handed out.
-/// So births do not repeat across restarts and crashes; and when a volume is put back to an older copy, which has
-/// forgotten the series taken since, a start repeats one of them only with a probability of 2⁻³² for each.
-/// A series that is used up is followed by the next free one.
+/// A birth consists of a series (33 bits) and a counter (31 bits). Every start reserves an unused series: the first free one at
+/// or above a random 32-bit number. The reservation is durable before the first birth is issued, so births do not repeat across
+/// restarts and crashes. If a volume is rolled back to an older copy, the reservations made since are lost, and a start reuses
+/// each of them with a probability of only 2⁻³². When a series is exhausted, the next free one is reserved.
 ///
-/// Once all nodes know what that is good for, births also [grow](ActorIds::grow) from start to start: a series is 2³² and the
-/// seconds since 1970 then, or one more than the last.
+/// Once all nodes support it, births also [increase](ActorIds::grow) across restarts. Such a *monotonic* series is 2³² plus the
+/// Unix time in seconds, or the previous series plus one if that is higher.
 pub struct ActorIds {
     engine: Arc<dyn Engine>,
     counter_bits: u32,
     next: AtomicU64,
-    /// The last of `series`.
+    /// The current series, which is the last element of `series`.
     series_now: AtomicU64,
-    /// Series of this start in the order of their use.
+    /// The series that this process has used, in order.
     series: Mutex<Vec<u64>>,
 }
 
 impl ActorIds {
-    /// Takes a series for this start.
+    /// Reserves a series for this process.
     ///
     /// # Errors
-    /// When the engine fails. At most, a series is taken and never used.
+    /// Fails if the engine fails. At worst, a series is reserved and never used.
     pub fn open(engine: Arc<dyn Engine>, random: u32) -> Result<Self, EngineError> {
         Self::open_with(engine, random, COUNTER_BITS)
     }
 
     fn open_with(engine: Arc<dyn Engine>, random: u32, counter_bits: u32) -> Result<Self, EngineError> {
-        // One and up: no birth is zero, so it can stand for "none".
+        // Series start at 1, so that no birth is zero and zero can mean "none".
         let series = take_series(engine.as_ref(), u64::from(random) + 1)?;
         Ok(Self {
             engine,
@@ -58,9 +59,9 @@ impl ActorIds {
         })
     }
 
-    /// A birth greater than all before it of this start.
+    /// Returns a birth that is higher than all others that this process has issued.
     ///
-    /// Blocks for a commit once in two billion calls.
+    /// Blocks on a commit once every two billion calls.
     pub fn next(&self) -> u64 {
         loop {
             let now = self.series_now.load(Ordering::Acquire);
@@ -72,11 +73,11 @@ impl ActorIds {
         }
     }
 
-    /// From now on, and until the process ends, births are higher than all that were ever handed out for this data directory.
-    /// Returns whether that is new.
+    /// Switches to a monotonic series: until the process exits, births are higher than any that was ever issued for this data
+    /// directory. Returns `false` if it had already switched.
     ///
     /// # Errors
-    /// When the engine fails; then births go on as before.
+    /// Fails if the engine fails. The current series then stays in use.
     pub fn grow(&self, now_ms: u64) -> Result<bool, EngineError> {
         let mut series = self.series.lock();
         if series.last().is_some_and(|&last| last >= GROWING) {
@@ -87,7 +88,7 @@ impl ActorIds {
         Ok(true)
     }
 
-    /// Whether a birth was handed out since this process started.
+    /// Returns whether this process issued the birth.
     #[must_use]
     pub fn is_of_this_start(&self, birth: u64) -> bool {
         let series = birth >> self.counter_bits;
@@ -95,14 +96,14 @@ impl ActorIds {
         handed_out && (series == self.series_now.load(Ordering::Acquire) || self.series.lock().contains(&series))
     }
 
-    /// Takes the series that follows on one that is used up, unless another caller has.
+    /// Reserves the next series after the exhausted series `now`, unless another caller already has.
     fn take_series_after(&self, now: u64) {
         let mut series = self.series.lock();
         if series.last() != Some(&now) {
             return;
         }
         let following = take_series(self.engine.as_ref(), now + 1).unwrap_or_else(|error| {
-            // The engine takes no commits, so no object with such a birth will be stored either.
+            // Continuing is safe: the engine rejects commits, so no object with such a birth will be stored either.
             tracing::warn!(%error, "cannot reserve actor identifiers");
             now + 1
         });
@@ -111,13 +112,14 @@ impl ActorIds {
 
     fn go_on_with(&self, following: u64, series: &mut Vec<u64>) {
         series.push(following);
-        // Numbers drawn meanwhile stay drawn: this only ever grows.
+        // Use the maximum, so that numbers drawn concurrently are not issued again.
         self.next.fetch_max(following << self.counter_bits, Ordering::AcqRel);
         self.series_now.store(following, Ordering::Release);
     }
 }
 
-/// Records the first series from `from` on that no start has taken; of those that grow, one above all that were.
+/// Durably reserves the first unused series at or above `from`. A monotonic series is also higher than all earlier monotonic
+/// series.
 fn take_series(engine: &dyn Engine, from: u64) -> Result<u64, EngineError> {
     if from >= GROWING {
         let last =
@@ -149,7 +151,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
-    fn births_are_of_their_start_alone_even_when_the_random_number_repeats() {
+    fn births_are_unique_across_restarts_even_if_the_random_number_repeats() {
         let engine: Arc<dyn Engine> = Arc::new(MemoryEngine::new());
         let first = ActorIds::open(engine.clone(), 7).unwrap();
         let old: Vec<u64> = (0..100).map(|_| first.next()).collect();
@@ -163,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn a_series_used_up_is_followed_by_one_that_no_start_has_taken() {
+    fn exhausted_series_is_followed_by_an_unused_one() {
         let engine: Arc<dyn Engine> = Arc::new(MemoryEngine::new());
         let other = ActorIds::open_with(engine.clone(), 10, 4).unwrap();
         let actor_ids = ActorIds::open_with(engine.clone(), 9, 4).unwrap();
@@ -181,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn births_that_grow_are_above_all_before_whatever_the_clock_says() {
+    fn monotonic_births_exceed_all_earlier_ones_regardless_of_the_clock() {
         let engine: Arc<dyn Engine> = Arc::new(MemoryEngine::new());
         let mut last = 0;
         for (start, now_ms) in [1_800_000_000_000, 1_800_000_000_500, 0, 1_900_000_000_000, u64::MAX, 5, u64::MAX]
@@ -197,14 +199,14 @@ mod tests {
             assert!(!actor_ids.is_of_this_start(last));
             last = actor_ids.next();
         }
-        // A volume that was put back to an older copy has forgotten them, but the time has gone on.
+        // A volume that was rolled back has lost its reservations, but the clock has advanced.
         let restored = ActorIds::open(Arc::new(MemoryEngine::new()), 1).unwrap();
         assert!(restored.grow(1_800_000_001_000).unwrap());
         assert!(restored.next() >> COUNTER_BITS > GROWING + 1_800_000_000);
     }
 
     #[test]
-    fn threads_never_draw_the_same_birth_across_series() {
+    fn concurrent_threads_get_unique_births_across_series() {
         let actor_ids = ActorIds::open_with(Arc::new(MemoryEngine::new()), 3, 6).unwrap();
         let drawn: Vec<u64> = std::thread::scope(|scope| {
             let draw = || (0..5_000).map(|_| actor_ids.next()).collect::<Vec<_>>();
@@ -216,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn births_survive_anything_among_the_records() {
+    fn births_survive_corrupt_series_records() {
         annulus_fuzz::fuzz("births", |noise| {
             let engine: Arc<dyn Engine> = Arc::new(MemoryEngine::new());
             let random = noise.number() as u32;

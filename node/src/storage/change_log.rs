@@ -1,5 +1,6 @@
-//! Keys of the change log: one record for each commit, in which submitters say how it changes their counts. A record is committed with the
-//! changes that it describes. `replica/checkpoint.rs` writes and reads the contents.
+//! The keys of the change log. The log has one record per commit, which describes how the commit changes the node's counters and
+//! checksums. Each record is committed atomically with the changes that it describes. `replica/ledger.rs` encodes the records,
+//! and `replica/checkpoint.rs` replays them.
 
 use annulus_engine::{Change, ScanRange, Space};
 use bytes::Bytes;
@@ -7,38 +8,38 @@ use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
 const PREFIX: &[u8] = b"sums-log/";
 
-/// Numbers the records of a committer.
+/// Assigns consecutive numbers to the log records of a committer.
 #[derive(Debug, Default)]
 pub struct ChangeLog {
-    /// Zero: the log is off.
+    /// Zero while the log is disabled.
     next_number: AtomicU64,
     bytes: AtomicU64,
 }
 
 impl ChangeLog {
-    /// Turns the log on, with the number of the next record, which is at least 1.
+    /// Enables the log. The next record gets `number`, or 1 if that is zero.
     pub fn start(&self, number: u64) {
         self.next_number.store(number.max(1), SeqCst);
     }
 
-    /// Turns the log off.
+    /// Disables the log.
     pub fn stop(&self) {
         self.next_number.store(0, SeqCst);
     }
 
-    /// The number of the next record. `None`: the log is off.
+    /// Returns the number of the next record, or `None` if the log is disabled.
     #[must_use]
     pub fn next_number(&self) -> Option<u64> {
         Some(self.next_number.load(SeqCst)).filter(|&number| number > 0)
     }
 
-    /// Bytes of all records since the node started.
+    /// Returns the total size of the records written since the node started.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.bytes.load(SeqCst)
     }
 
-    /// The change that stores the next record. `None`: there are no entries, or the log is off.
+    /// Returns the change that stores `entries` as the next record, or `None` if there are no entries or the log is disabled.
     pub(super) fn record(&self, entries: Vec<u8>) -> Option<Change> {
         let next = |number| (number > 0 && !entries.is_empty()).then_some(number + 1);
         let key = Self::key(self.next_number.fetch_update(SeqCst, SeqCst, next).ok()?);
@@ -46,13 +47,13 @@ impl ChangeLog {
         Some(Change::Put { space: Space::Meta, key, value: entries.into() })
     }
 
-    /// The records from a number on, in [`Space::Meta`].
+    /// Returns the key range in [`Space::Meta`] of the records from number `first` on.
     #[must_use]
     pub fn range(first: u64) -> ScanRange {
         ScanRange { first: Self::key(first), ..ScanRange::prefix(PREFIX) }
     }
 
-    /// The number of the record with this key.
+    /// Parses the record number from a key.
     #[must_use]
     pub fn number(key: &[u8]) -> Option<u64> {
         Some(u64::from_be_bytes(key.strip_prefix(PREFIX)?.try_into().ok()?))

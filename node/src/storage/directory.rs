@@ -1,4 +1,4 @@
-//! Whose data a directory holds, and that one process alone uses it.
+//! The data directory: the identity of its data, and the lock that restricts it to one process.
 
 use annulus_engine::BeforeSplit;
 use std::fs::{self, File, OpenOptions, TryLockError};
@@ -6,61 +6,62 @@ use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
 use uuid::Uuid;
 
-/// The format that every release reads.
+/// The format that every release can read.
 const FORMAT: &str = "annulus data 1";
-/// The format of a store with shards. Earlier releases refuse it: they would not find the data in the shards.
+/// The format of a sharded store. Earlier releases reject it, because they would not find the data in the shards.
 const FORMAT_SHARDED: &str = "annulus data 2";
-/// Where data that was given up is until it is removed.
+/// Discarded data is moved to this directory before it is deleted.
 const GIVEN_UP: &str = "given-up";
 
-/// A data directory that this process has for itself as long as the value lives.
+/// A data directory, which this process locks exclusively until the value is dropped.
 ///
-/// It holds `lock`, `format`, `incarnation` (a UUID, which stands for what is in `data` and is another only once that was
-/// given up), `cluster` (the UID of the cluster it belongs to, from the first start on), and `data`, the storage engine's own.
+/// It contains `lock`, `format`, `incarnation`, `cluster` and `data`. `incarnation` is a UUID that identifies the contents of
+/// `data`, and changes only when they are discarded. `cluster` is the UID of the cluster that the directory has belonged to since
+/// its first start. `data` is the storage engine's directory.
 #[derive(Debug)]
 pub struct DataDirectory {
     directory: PathBuf,
     incarnation: Uuid,
-    /// The lock goes with it.
+    /// Closing this file releases the lock.
     _lock: File,
 }
 
-/// Why a data directory cannot be used. Nothing in it was changed.
+/// An error that makes a data directory unusable. Its data was not changed, unless the method that failed says otherwise.
 #[derive(Debug, thiserror::Error)]
 pub enum DirectoryError {
     /// A file cannot be read or written.
     #[error("{step} {path}: {source}")]
     Io {
-        /// What was tried.
+        /// The operation that failed.
         step: &'static str,
-        /// With what.
+        /// The path of the file.
         path: PathBuf,
-        /// What came of it.
+        /// The underlying error.
         source: std::io::Error,
     },
-    /// Another process uses it.
+    /// Another process has locked the directory.
     #[error("{0} is in use by another process; every node needs a data directory of its own")]
     InUse(PathBuf),
-    /// It was written in another format.
+    /// The directory has an unsupported format.
     #[error("{path} says \"{found}\"; this version reads \"{FORMAT}\" and \"{FORMAT_SHARDED}\"")]
     Format {
-        /// The file that says so.
+        /// The path of the `format` file.
         path: PathBuf,
-        /// What it says.
+        /// The contents of that file.
         found: String,
     },
-    /// A file is missing or unreadable without which the data must not be used.
+    /// A required file is missing or corrupt, so the data must not be used.
     #[error(
         "{path} is missing or damaged, though there is data beside it; restore it, or start with an empty volume"
     )]
     Damaged {
-        /// The file.
+        /// The path of the file.
         path: PathBuf,
     },
 }
 
 impl DataDirectory {
-    /// Opens a data directory, or makes one with a new incarnation.
+    /// Opens a data directory, or creates one with a new incarnation.
     ///
     /// # Errors
     /// [`DirectoryError`].
@@ -77,7 +78,7 @@ impl DataDirectory {
         let path = directory.join("incarnation");
         let incarnation = match read(&path)? {
             Some(text) => Uuid::parse_str(&text).map_err(|_| DirectoryError::Damaged { path })?,
-            // Data without its incarnation must not come back under a new name: its dots would be another actor's.
+            // Existing data must not get a new incarnation, because its dots would then belong to another actor.
             None if directory.join("data").exists() => return Err(DirectoryError::Damaged { path }),
             None => new_incarnation(&path)?,
         };
@@ -85,14 +86,15 @@ impl DataDirectory {
         Ok(Self { directory: directory.to_owned(), incarnation, _lock: lock })
     }
 
-    /// Empties it and gives it another incarnation. For data that is not to be used any more, which nobody may have open.
+    /// Discards the data and assigns a new incarnation. The data must not be open.
     ///
-    /// Ended half way, the data is there as it was and has to be emptied again, or is gone.
+    /// If this is interrupted, the data is either intact, and must be discarded again, or completely gone.
     ///
     /// # Errors
-    /// [`DirectoryError`]; the new incarnation may have been kept already.
+    /// [`DirectoryError`]. The new incarnation may already have been stored.
     pub fn renew(&mut self) -> Result<(), DirectoryError> {
-        // First the name: data may be without a name that is known elsewhere, but no name may go on with less data.
+        // Change the incarnation first. Old data under an incarnation that no other node knows is safe, but a known incarnation
+        // must never continue with less data.
         self.incarnation = new_incarnation(&self.directory.join("incarnation"))?;
         let (data, aside) = (self.data(), self.directory.join(GIVEN_UP));
         remove(&aside)?;
@@ -104,7 +106,7 @@ impl DataDirectory {
         write_durably(&self.directory.join("format"), FORMAT)
     }
 
-    /// A callback for the engine that makes earlier releases refuse this directory.
+    /// Returns a callback for the engine that updates the `format` file, so that earlier releases reject this directory.
     #[must_use]
     pub fn before_split(&self) -> BeforeSplit {
         let path = self.directory.join("format");
@@ -115,19 +117,19 @@ impl DataDirectory {
         Box::new(move || mark().map_err(std::io::Error::other))
     }
 
-    /// Identity of the data in it.
+    /// Returns the incarnation, which identifies the data in the directory.
     #[must_use]
     pub fn incarnation(&self) -> Uuid {
         self.incarnation
     }
 
-    /// Where the storage engine keeps its files.
+    /// Returns the storage engine's directory.
     #[must_use]
     pub fn data(&self) -> PathBuf {
         self.directory.join("data")
     }
 
-    /// The cluster it belongs to; `None` before it is bound to one.
+    /// Returns the UID of the cluster that the directory belongs to, or `None` if it is not bound to one yet.
     ///
     /// # Errors
     /// [`DirectoryError`].
@@ -137,10 +139,10 @@ impl DataDirectory {
         Uuid::parse_str(&text).map(Some).map_err(|_| DirectoryError::Damaged { path })
     }
 
-    /// Binds it to a cluster, whichever it belonged to.
+    /// Binds the directory to a cluster, replacing any previous binding.
     ///
     /// # Errors
-    /// [`DirectoryError`]; it belongs to the one before, or already to this one.
+    /// [`DirectoryError`]. The directory then has either the previous binding or the new one.
     pub fn bind_cluster(&self, ours: Uuid) -> Result<(), DirectoryError> {
         write_durably(&self.directory.join("cluster"), &ours.to_string())
     }
@@ -152,7 +154,7 @@ fn new_incarnation(path: &Path) -> Result<Uuid, DirectoryError> {
     Ok(incarnation)
 }
 
-/// Removes a directory with all that is in it, if it is there.
+/// Removes a directory recursively, if it exists.
 fn remove(path: &Path) -> Result<(), DirectoryError> {
     match fs::remove_dir_all(path) {
         Err(error) if error.kind() != ErrorKind::NotFound => Err(failed("removing", path)(error)),
@@ -186,7 +188,7 @@ fn read(path: &Path) -> Result<Option<String>, DirectoryError> {
     }
 }
 
-/// Writes a small file so that after a crash it is there with all of its text or not at all.
+/// Writes a small file atomically and durably: a crash never leaves it partially written.
 fn write_durably(path: &Path, text: &str) -> Result<(), DirectoryError> {
     let temporary = path.with_extension("new");
     let mut file = File::create(&temporary).map_err(failed("creating", &temporary))?;
@@ -208,7 +210,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_keeps_its_incarnation_and_its_cluster() {
+    fn incarnation_and_cluster_persist_across_reopening() {
         let place = tempfile::tempdir().unwrap();
         let cluster = Uuid::new_v4();
         let incarnation = {
@@ -222,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn a_renewed_directory_is_empty_and_another_incarnation() {
+    fn renewed_directory_is_empty_and_has_a_new_incarnation() {
         let place = tempfile::tempdir().unwrap();
         let cluster = Uuid::new_v4();
         let mut directory = DataDirectory::open(place.path()).unwrap();
@@ -230,7 +232,7 @@ mod tests {
         let before = directory.incarnation();
         fs::create_dir(directory.data()).unwrap();
         fs::write(directory.data().join("values"), "old").unwrap();
-        // What an earlier attempt may have left, which ended half way.
+        // Simulate the leftovers of an interrupted earlier attempt.
         fs::create_dir(place.path().join(GIVEN_UP)).unwrap();
         directory.renew().unwrap();
         let after = directory.incarnation();
@@ -242,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_is_opened_once_at_a_time() {
+    fn open_directory_is_locked_exclusively() {
         let place = tempfile::tempdir().unwrap();
         let first = DataDirectory::open(place.path()).unwrap();
         assert!(matches!(DataDirectory::open(place.path()), Err(DirectoryError::InUse(_))));
@@ -251,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn data_without_its_identity_is_refused() {
+    fn data_without_incarnation_or_format_file_is_rejected() {
         for lost in ["incarnation", "format"] {
             let place = tempfile::tempdir().unwrap();
             fs::create_dir(DataDirectory::open(place.path()).unwrap().data()).unwrap();
@@ -272,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn a_later_format_is_refused() {
+    fn newer_format_is_rejected() {
         let place = tempfile::tempdir().unwrap();
         drop(DataDirectory::open(place.path()).unwrap());
         fs::write(place.path().join("format"), "annulus data 3\n").unwrap();

@@ -1,15 +1,15 @@
-//! Keeps the engine from ever meeting a full disk, and keeps the ways out of a full disk open.
+//! Keeps the engine from running out of disk space, and reserves space for the operations that free it.
 //!
-//! An engine that runs out of space during a flush or compaction must be reopened, and then meets the same full disk. So new data is
-//! refused while a reserve is still free. The reserve is shared in this order:
+//! An engine that runs out of space during a flush or compaction must be reopened, and then fails on the same full disk. So new
+//! data is rejected while a reserve is still free. Other kinds of writes may use part of the reserve:
 //!
-//! | refused when less than this part of the reserve is free | |
+//! | rejected when less than this fraction of the reserve is free | kind of write |
 //! |---|---|
 //! | all | new data |
 //! | 3/4 | data that was admitted before the disk became full |
 //! | 1/2 | rebalancing |
-//! | 3/8 | deletions |
-//! | 1/4 | removals and the node's own records |
+//! | 3/8 | deletions, which write tombstones |
+//! | 1/4 | removals from the engine, and the node's own metadata |
 
 use super::error::StorageError;
 use annulus_engine::{DiskSpace, Engine, EngineError};
@@ -18,19 +18,21 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// With this many bytes above the reserve, nothing fills the disk within `PLENTY_FOR`, so the file system is not queried meanwhile.
+/// If this much is free above the reserve, the disk cannot fill up within `PLENTY_FOR`, so the file system is not queried during
+/// that time.
 const PLENTY_BYTES: u64 = 1 << 30;
 const PLENTY_FOR: Duration = Duration::from_millis(100);
 
-/// A full disk admits data again when the write that filled it would fit. That write counts as at most the reserve divided by this.
+/// A full disk admits data again when the write that filled it would fit. The size of that write is capped at the reserve divided
+/// by this.
 const WANTED_DIVISOR: u64 = 8;
 
-/// What a write is for. It matters only while the disk is full.
+/// The purpose of a write. It matters only while the disk is full.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
     /// New data.
     Data,
-    /// Data without which a partition cannot move: objects that a new replica lacks, and undecided transactions.
+    /// Data that a partition move needs: objects that a new replica lacks, and undecided transactions.
     Rebalancing,
     /// A change that does not add live data.
     Deletion,
@@ -39,9 +41,9 @@ pub enum Purpose {
 pub(super) struct DiskGuard {
     engine: Arc<dyn Engine>,
     bytes_reserved: u64,
-    /// Bytes that must be free above the reserve before new data is admitted again. Zero: the disk is not full.
+    /// Bytes that must be free above the reserve before new data is admitted again. Zero while the disk is not full.
     bytes_wanted: AtomicU64,
-    /// Until when the disk is known to have space.
+    /// The time until which the disk is assumed to have space.
     plenty_until: Mutex<Option<Instant>>,
 }
 
@@ -66,9 +68,9 @@ impl DiskGuard {
         })
     }
 
-    /// Checks a batch before it is committed. `has_data`: it contains a write that was admitted as [`Purpose::Data`].
+    /// Checks a batch before it is committed. `has_data` is set if it contains a write that was admitted as [`Purpose::Data`].
     ///
-    /// The batch that fills the disk is still committed: refusing it would fail every write that is queued behind it.
+    /// The batch that fills the disk is still committed, because rejecting it would fail every write that is queued behind it.
     pub(super) fn check(&self, has_data: bool, bytes: u64) -> Result<(), StorageError> {
         self.update(bytes).or_else(|error| match has_data {
             true => require(self.engine.disk(), bytes, self.bytes_reserved / 4 * 3).map_err(|_| error),
@@ -76,12 +78,12 @@ impl DiskGuard {
         })
     }
 
-    /// Whether new data is refused. It queries the disk, since no commit may have done so recently.
+    /// Returns whether new data is rejected. Queries the disk, because no commit may have done so recently.
     pub(super) fn is_full(&self) -> bool {
         self.update(self.bytes_wanted.load(Ordering::Relaxed)).is_err()
     }
 
-    /// Records whether this many bytes fit above the reserve, and fails if they do not.
+    /// Checks whether `bytes` fit above the reserve, and updates the disk-full state. Fails if they do not fit.
     fn update(&self, bytes: u64) -> Result<(), StorageError> {
         if self.plenty_until.lock().is_some_and(|until| Instant::now() < until) {
             return Ok(());
@@ -101,7 +103,8 @@ impl DiskGuard {
     }
 }
 
-/// Fails if writing `bytes` would leave less than `bytes_reserved`. If the file system does not respond, the commit reports that.
+/// Fails if writing `bytes` would leave less than `bytes_reserved` free. Succeeds if the free space is unknown, which leaves any
+/// error to the commit.
 fn require(disk: Result<DiskSpace, EngineError>, bytes: u64, bytes_reserved: u64) -> Result<(), StorageError> {
     match disk {
         Ok(DiskSpace { bytes_free, .. }) if bytes_free.saturating_sub(bytes) < bytes_reserved => {
@@ -116,7 +119,7 @@ mod tests {
     use super::*;
     use crate::storage::MemoryEngine;
 
-    /// A guard with a reserve of 1,000 bytes, and a function that sets the free bytes of its disk.
+    /// Returns a guard with a reserve of 1,000 bytes, and a function that sets the free bytes of its disk.
     fn guard(bytes_free: u64) -> (DiskGuard, impl Fn(u64)) {
         let engine = Arc::new(MemoryEngine::new());
         let guarded = engine.clone();
@@ -142,7 +145,7 @@ mod tests {
         assert!(guard.is_full(), "also while nothing is written");
     }
 
-    /// Otherwise the node would report that it has space, and refuse the next write of that size.
+    /// Otherwise the node would report that it has space, and then reject the next write of that size.
     #[test]
     fn the_disk_stays_full_until_the_write_that_filled_it_would_fit() {
         let (guard, disk) = guard(1050);

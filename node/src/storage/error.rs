@@ -1,36 +1,36 @@
-//! Why a write is not known to be stored.
+//! Errors of writes to local storage.
 
 use annulus_engine::{EngineError, KEY_BYTES_MAX};
 
-/// Why a write is not known to be stored, and what became of it.
+/// The reason why a write failed. Each variant states whether the write may have been stored.
 ///
-/// Changes are computed from what was queued before them, so when a commit fails, everything queued behind it fails
-/// with it and for the same reason.
+/// A change may be computed from changes that were queued before it. So when a commit fails, all changes queued after it fail
+/// with the same error.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StorageError {
-    /// The disk has less room than is kept in reserve. Nothing was written; reads go on.
+    /// The free disk space is below the reserve. Nothing was written, and reads are unaffected.
     #[error(
         "disk full: {bytes_free} bytes free, {bytes_reserved} kept in reserve; writes resume when there is room"
     )]
     DiskFull {
-        /// Left for new writes.
+        /// The space available for new writes.
         bytes_free: u64,
-        /// Below this, writes are refused.
+        /// The threshold below which writes are rejected.
         bytes_reserved: u64,
     },
-    /// A key of no bytes or too many. Nothing was written.
+    /// A key is empty or too long. Nothing was written.
     #[error("a key has {bytes} bytes; storage takes 1 to {KEY_BYTES_MAX}")]
     KeyLength {
-        /// Its length.
+        /// The length of the key.
         bytes: usize,
     },
-    /// The commit failed. The write may have been stored, all of it or nothing.
+    /// The commit failed. The write was stored either completely or not at all.
     #[error("the commit failed: {0}")]
     Failed(String),
-    /// The engine takes no more writes until the process starts again. The write may have been stored.
+    /// The engine rejects writes until the process restarts. The write may have been stored.
     #[error("storage is broken: {0}")]
     Broken(String),
-    /// The committer has ended. Nothing was written.
+    /// The committer has stopped. Nothing was written.
     #[error("storage is closed")]
     Closed,
 }

@@ -1,8 +1,7 @@
-//! Where objects are kept: an ordered store on one disk, the queue that makes writes durable in groups, and the
-//! identity of the directory they are in.
+//! Local storage: an ordered store on one disk, group commit, and the identity of the data directory.
 //!
-//! Writes go through a [`Committer`], which makes all that is queued durable with one flush of the disk; reads go through a [`Reader`],
-//! which moves those that wait for the disk to other threads.
+//! Writes go through a [`Committer`], which makes all queued changes durable with one `fdatasync`. Reads go through a [`Reader`],
+//! which moves reads that would block on the disk to other threads.
 
 mod actor_ids;
 mod change_log;

@@ -1,8 +1,8 @@
-//! Keeps runtime threads from waiting for the disk.
+//! Keeps runtime threads from blocking on the disk.
 //!
-//! Scans always run on other threads. For a single key, the thread hop costs more than a read from the page cache, and the engine cannot
-//! tell in advance whether it needs the disk. So reads are timed: while nearly all are fast, they run in place. Otherwise requests
-//! *prefetch* their keys on other threads, which fills the caches for the read in place that follows.
+//! Scans always run on other threads. For a single key, switching threads costs more than a read from the page cache, and the
+//! engine cannot tell in advance whether a read needs the disk. So reads are timed, and run inline while nearly all of them are
+//! fast. Otherwise requests *prefetch* their keys on other threads, which warms the caches for the inline read that follows.
 
 use annulus_engine::{Engine, EngineError, Page, ScanRange, Space};
 use bytes::Bytes;
@@ -12,15 +12,16 @@ use std::time::{Duration, Instant};
 use tokio::runtime::{Builder, Runtime};
 use tokio_util::task::AbortOnDropHandle;
 
-/// A read that takes longer has waited for the disk.
+/// A read that takes longer than this is assumed to have waited for the disk.
 const SLOW_READ: Duration = Duration::from_micros(200);
-/// A slow read adds this to the score, and a fast one subtracts 1. So the score rises if more than about 3 % are slow.
+/// A slow read adds this to the score, and a fast read subtracts 1. The score therefore rises if more than about 3% of reads are
+/// slow.
 const SLOW_READ_SCORE: u32 = 32;
-/// From this score on, keys are prefetched. One slow read is not enough: its thread may have been preempted.
+/// Keys are prefetched while the score is at least this. One slow read is not enough, because its thread may have been preempted.
 const PREFETCH_SCORE: u32 = 48;
 const SCORE_MAX: u32 = 512;
 
-/// The kinds of work that read the disk. Each has its own threads, so that none waits for another.
+/// The kinds of work that read the disk. Each kind has its own thread pool, so that it cannot delay the others.
 #[derive(Clone, Copy, Debug)]
 pub enum Work {
     /// Reads of single keys.
@@ -31,34 +32,35 @@ pub enum Work {
     Scan,
 }
 
-/// Bounds of the number of threads for lookups. Each takes up to 2 MiB, so there is one for each MiB of the object cache.
+/// Minimum and maximum size of the lookup thread pool. Each thread uses up to 2 MiB, so the pool scales with memory: one thread
+/// per MiB of object cache.
 const LOOKUP_THREADS: (usize, usize) = (8, 64);
-/// The most threads for each other kind of [`Work`].
+/// Maximum number of threads for each other kind of [`Work`].
 const OTHER_THREADS_MAX: usize = 4;
 
-/// Reads an engine. Clones share their threads.
+/// Reads from an engine. Clones share the thread pools.
 #[derive(Clone)]
 pub struct Reader(Arc<Shared>);
 
 struct Shared {
     engine: Arc<dyn Engine>,
     score: AtomicU32,
-    /// For each kind of work, a runtime of which only the blocking pool is used. `None`: the engine is simulated.
+    /// One runtime for each kind of work, used only for its blocking pool. `None` if the engine is simulated.
     pools: Option<Vec<Runtime>>,
 }
 
 impl Drop for Shared {
     fn drop(&mut self) {
-        // A runtime that is simply dropped waits for its threads, which an asynchronous task must not do.
+        // Dropping a runtime would block until its threads exit, which is not allowed in an asynchronous task.
         self.pools.take().into_iter().flatten().for_each(Runtime::shutdown_background);
     }
 }
 
 impl Reader {
-    /// A reader that expects cold caches. Its threads start on demand, and end when they are idle.
+    /// Creates a reader that initially assumes cold caches. Its threads start on demand, and exit when idle.
     ///
     /// # Errors
-    /// When a thread pool cannot be created.
+    /// Fails if a thread pool cannot be created.
     pub fn new(engine: Arc<dyn Engine>, object_cache_bytes: usize) -> Result<Self, EngineError> {
         let lookups = (object_cache_bytes >> 20).clamp(LOOKUP_THREADS.0, LOOKUP_THREADS.1);
         let threads_max = [lookups, OTHER_THREADS_MAX, OTHER_THREADS_MAX];
@@ -69,13 +71,13 @@ impl Reader {
         Ok(Self(Arc::new(Shared { engine, score: AtomicU32::new(SCORE_MAX), pools })))
     }
 
-    /// The engine, whose reads block.
+    /// Returns the engine. Its reads block.
     #[must_use]
     pub fn engine(&self) -> &Arc<dyn Engine> {
         &self.0.engine
     }
 
-    /// Whether keys that are not cached should be prefetched.
+    /// Returns whether reads are currently slow, so that uncached keys should be prefetched.
     #[must_use]
     pub fn is_slow(&self) -> bool {
         match self.0.pools.is_none() {
@@ -84,10 +86,10 @@ impl Reader {
         }
     }
 
-    /// Reads a key on this thread, and records how long that took.
+    /// Reads a key on the calling thread, and records the latency.
     ///
     /// # Errors
-    /// When the engine cannot be read.
+    /// Fails if the engine cannot be read.
     pub fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         let began = Instant::now();
         let value = self.0.engine.get(space, key);
@@ -100,7 +102,7 @@ impl Reader {
         value
     }
 
-    /// Runs blocking work on another thread. Dropping the future cancels the work, unless it has begun.
+    /// Runs blocking work on another thread. Dropping the future cancels the work, unless it has already started.
     pub async fn run<T: Send + 'static>(
         &self,
         kind: Work,
@@ -117,15 +119,15 @@ impl Reader {
         match ran.await.map_err(tokio::task::JoinError::try_into_panic) {
             Ok(result) => result,
             Err(Ok(panic)) => std::panic::resume_unwind(panic),
-            // A pool cancels work only when it shuts down, which it does not while this reader exists.
+            // Unreachable in practice: a pool cancels work only at shutdown, which cannot happen while this reader exists.
             Err(Err(_)) => std::future::pending().await,
         }
     }
 
-    /// [`Engine::scan`] on another thread.
+    /// Runs [`Engine::scan`] on another thread.
     ///
     /// # Errors
-    /// When the engine cannot be read.
+    /// Fails if the engine cannot be read.
     pub async fn scan(
         &self,
         space: Space,

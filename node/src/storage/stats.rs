@@ -1,4 +1,4 @@
-//! Metrics of storage: the duration and size of commits, and the use of the disk.
+//! Storage metrics: the duration and size of commits, and disk usage.
 
 use annulus_engine::Engine;
 use prometheus_client::collector::Collector;
@@ -10,10 +10,10 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Number of a distribution's bounds, each of which is twice the one before.
+/// Number of histogram buckets. Each upper bound is twice the previous one.
 const BOUNDS: u32 = 24;
 
-/// Counts of a committer since it started.
+/// The metrics of a committer since it started.
 #[derive(Debug)]
 pub struct StorageStats {
     commits: Counter,
@@ -66,7 +66,7 @@ impl Collector for StorageStats {
     }
 }
 
-/// How an engine uses its disk, read at each scrape.
+/// Exports an engine's disk usage, which is read at each scrape.
 pub struct DiskMetrics(pub Arc<dyn Engine>);
 
 impl fmt::Debug for DiskMetrics {
@@ -126,7 +126,7 @@ mod tests {
     use prometheus_client::registry::Registry;
 
     #[test]
-    fn commits_are_told_in_seconds_and_numbers() {
+    fn commit_metrics_export_duration_and_batch_size_histograms() {
         let stats = StorageStats::default();
         stats.committed(8, 100, Duration::from_micros(3000));
         stats.committed(9, 100, Duration::from_secs(3600));

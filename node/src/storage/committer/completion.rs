@@ -1,6 +1,6 @@
-//! The outcome of a batch, awaited by all whose changes are in it.
+//! Delivers the outcome of a batch to all tasks that submitted changes to it.
 //!
-//! One allocation serves a whole batch, where a oneshot channel would cost one for every write.
+//! This takes one allocation per batch, whereas oneshot channels would take one per write.
 
 use crate::storage::error::StorageError;
 use parking_lot::Mutex;
@@ -10,18 +10,18 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, Waker};
 use tokio::runtime::Handle;
 
-/// Resolves when the changes submitted are durable, or are known not to be.
+/// A future that resolves when the submitted changes are durable, or their commit has failed.
 ///
-/// Dropping it changes nothing about the changes: they are committed all the same.
+/// Dropping it does not cancel the commit.
 #[derive(Debug)]
 pub struct Submitted {
     completion: Arc<Completion>,
     place: Option<usize>,
 }
 
-/// Hears of the outcome of a batch without a task that waits for it.
+/// A listener that receives the outcome of a batch, so that no task has to wait for it.
 pub trait OnDurable: Send + Sync {
-    /// The changes are durable, or are known not to be. Called once; must be quick.
+    /// Called once, when the changes are durable or their commit has failed. Must return quickly.
     fn durable(self: Arc<Self>, outcome: Result<(), StorageError>);
 }
 
@@ -41,8 +41,8 @@ impl Completion {
         Submitted { completion: self.clone(), place: None }
     }
 
-    /// Notifies all waiting tasks, on a thread of this runtime: to wake one of its tasks from another thread takes a system
-    /// call, and one is enough. Only the first outcome counts.
+    /// Sets the outcome, unless it is already set, and notifies all waiters. Waking a task from outside its runtime costs a
+    /// system call, so several waiters are notified by one task that is spawned on `runtime`.
     pub(super) fn complete(&self, outcome: Result<(), StorageError>, runtime: Option<&Handle>) {
         let _ = self.outcome.set(outcome.clone());
         let waiting = std::mem::take(&mut *self.waiting.lock());
@@ -69,17 +69,17 @@ impl std::fmt::Debug for Completion {
 }
 
 impl Submitted {
-    /// One whose outcome is known already.
+    /// Returns a future that has already resolved to `outcome`.
     pub(super) fn completed(outcome: Result<(), StorageError>) -> Self {
         let completion = Arc::new(Completion::default());
         completion.complete(outcome, None);
         completion.submitted()
     }
 
-    /// Calls a listener with the outcome, at once if it is known.
+    /// Registers a listener for the outcome. Calls it immediately if the outcome is already known.
     pub fn tell(self, listener: Arc<dyn OnDurable>) {
         let mut waiting = self.completion.waiting.lock();
-        // The committer takes the lock after it has set the outcome.
+        // No notification can be missed, because the committer sets the outcome before it takes this lock.
         match self.completion.outcome.get() {
             None => waiting.push(Waiting::Listener(listener)),
             Some(outcome) => {
@@ -99,7 +99,7 @@ impl Future for Submitted {
             return Poll::Ready(outcome.clone());
         }
         let mut waiting = completion.waiting.lock();
-        // The outcome may have come between the look and the lock; the committer takes the lock afterwards.
+        // Check again under the lock. The committer sets the outcome before it takes the lock, so no wakeup can be missed.
         if let Some(outcome) = completion.outcome.get() {
             return Poll::Ready(outcome.clone());
         }

@@ -1,8 +1,8 @@
-//! Group commit: many writes, one flush of the disk.
+//! Group commit: many writes share one `fdatasync`.
 //!
-//! One committer takes whatever is queued as one batch to the engine. While it flushes, the next batch gathers by
-//! itself, so batches are as large as the load is high and a lone write does not wait. The idea is as old as
-//! DeWitt et al., "Implementation Techniques for Main Memory Database Systems" (1984).
+//! A single committer passes all queued changes to the engine as one batch. The next batch accumulates during the sync, so
+//! batches grow with the load, and a single write is not delayed. See DeWitt et al., "Implementation Techniques for Main Memory
+//! Database Systems" (1984).
 
 mod completion;
 mod queue;
@@ -27,19 +27,19 @@ use tokio::runtime::Handle;
 use tokio::sync::{Notify, Semaphore};
 use worker::Worker;
 
-/// Most submits of upkeep in the queue.
+/// Maximum number of queued maintenance writes: see `Committer::reserve_control`.
 const UPKEEP_PLACES: usize = 4096;
-/// How long a [deferred](Reservation::deferred) write waits for another to share a commit with.
+/// Maximum time that a [deferred](Reservation::deferred) write waits to share a commit with another write.
 const DEFERRAL_MAX: Duration = Duration::from_millis(5);
-/// Pause between two looks whether all that failed has been taken back.
+/// Interval between checks whether all failed batches have been rolled back.
 const LOOK_PAUSE: Duration = Duration::from_millis(1);
 
-/// The queue in front of an engine. Clones are handles of the same queue; when the last is dropped, what is queued is
-/// committed and the committer ends.
+/// The commit queue in front of an engine. Clones share the queue. When the last clone is dropped, the committer commits the
+/// queued changes and stops.
 #[derive(Clone)]
 pub struct Committer(Arc<Owner>);
 
-/// The committer ends with it.
+/// Stops the committer when it is dropped.
 struct Owner {
     shared: Arc<Shared>,
     engine: Arc<dyn Engine>,
@@ -55,35 +55,36 @@ struct Shared {
     upkeep_left: Arc<Semaphore>,
     guard: DiskGuard,
     broken: OnceLock<StorageError>,
-    /// Batches that have failed, each counted before the callback hears of it.
+    /// Number of failed batches. Each is counted before `on_committed` is called to roll it back.
     failed: AtomicU64,
-    /// The same, as of when the callback had last heard of all that fails together.
+    /// The value of `failed` when all failed batches had last been rolled back.
     taken_back: AtomicU64,
     change_log: ChangeLog,
     stats: Arc<StorageStats>,
     ended: Arc<Completion>,
 }
 
-/// Room in the queue for one submit, to be obtained before any lock is taken. Dropping it gives the room back.
+/// Reserved queue capacity for one submission. Obtain it before taking any lock. Dropping it releases the capacity.
 #[must_use = "room that is not used is given back at once"]
 pub struct Reservation(Held);
 
 impl Reservation {
-    /// For a write that no caller waits for. It does not start a commit of its own right away, behind which the next write would queue.
+    /// Marks a write that no caller waits for. It does not start a commit immediately, because the next write would have to queue
+    /// behind that commit.
     pub fn deferred(self) -> Self {
         Self(Held { is_urgent: false, ..self.0 })
     }
 }
 
 impl Committer {
-    /// Starts a committer on a thread of its own.
+    /// Starts a committer on its own thread.
     ///
-    /// `on_committed` is called for every change submitted, batch by batch, in order: after the engine has applied the
-    /// batch, or has not, and before waiting tasks are notified. It runs on the committer's thread and must be quick. It
-    /// may take the locks under which changes are submitted.
+    /// `on_committed` receives all submitted changes in order, one batch at a time. It is called after the batch has been
+    /// committed or has failed, and before waiting tasks are notified. It runs on the committer's thread and must return quickly.
+    /// It may take the locks under which changes are submitted.
     ///
     /// # Errors
-    /// When the thread cannot be started.
+    /// Fails if the thread cannot be started.
     pub fn start(
         engine: Arc<dyn Engine>,
         limits: &Limits,
@@ -94,7 +95,7 @@ impl Committer {
         let worker =
             Worker { shared: shared.clone(), engine: engine.clone(), on_committed, runtime: runtime.clone() };
         let work = move || {
-            // Listeners may start a task.
+            // Enter the runtime, because listeners may spawn tasks.
             let _context = runtime.as_ref().map(Handle::enter);
             futures::executor::block_on(worker.run(None));
         };
@@ -102,9 +103,9 @@ impl Committer {
         Ok(Self(Arc::new(Owner { shared, engine, thread: Mutex::new(Some(thread)) })))
     }
 
-    /// Starts a committer as a task of the current tokio runtime, without a thread, for deterministic simulation.
+    /// Starts a committer as a task of the current tokio runtime instead of a thread, for deterministic simulation.
     ///
-    /// Every commit takes `commit_time` of the runtime's clock; the engine should be one that does not block.
+    /// Every commit takes `commit_time` on the runtime's clock. The engine should not block.
     pub fn inline(
         engine: Arc<dyn Engine>,
         limits: &Limits,
@@ -117,7 +118,7 @@ impl Committer {
         Self(Arc::new(Owner { shared, engine, thread: Mutex::new(None) }))
     }
 
-    /// Waits for room in the queue for about this many bytes of new data.
+    /// Waits for queue capacity for about `bytes` bytes of new data.
     ///
     /// # Errors
     /// [`StorageError::DiskFull`], [`StorageError::Broken`] and [`StorageError::Closed`].
@@ -125,10 +126,11 @@ impl Committer {
         self.reserve_for(Purpose::Data, bytes).await
     }
 
-    /// Waits for room in the queue for a write of about this many bytes. Its purpose decides whether a full disk refuses it.
+    /// Waits for queue capacity for a write of about `bytes` bytes. `purpose` determines whether the write is rejected when the
+    /// disk is full.
     ///
     /// # Errors
-    /// Those of [`Committer::reserve`].
+    /// See [`Committer::reserve`].
     pub async fn reserve_for(&self, purpose: Purpose, bytes: usize) -> Result<Reservation, StorageError> {
         let shared = &self.0.shared;
         shared.admit(purpose)?;
@@ -142,45 +144,46 @@ impl Committer {
         }))
     }
 
-    /// Waits for a place in the queue for upkeep: removals, and the node's own small records. Upkeep is accepted even while the queue
-    /// is full of data, and is the last thing that a full disk refuses.
+    /// Waits for queue capacity for a maintenance write: a removal, or a small metadata record of the node. These are accepted
+    /// even while the queue is full of data, and are the last to be rejected as the disk fills up.
     pub async fn reserve_control(&self) -> Reservation {
         let upkeep = self.0.shared.upkeep_left.clone().acquire_owned().await;
-        // A broken engine has no places, and the submit reports that.
+        // If the engine is broken, the semaphore is closed. The submission then reports the error.
         Reservation(Held { upkeep: upkeep.ok(), is_urgent: true, ..Held::default() })
     }
 
-    /// Queues changes that become durable together, all or none. They have their place in the order of the queue
-    /// when this returns, before the future is first polled; it never blocks.
+    /// Queues changes to be committed atomically. Never blocks. Their position in the queue is fixed when this returns, even if
+    /// the future is never polled.
     pub fn submit(&self, changes: impl IntoIterator<Item = Change>, reservation: Reservation) -> Submitted {
         self.submit_logged(changes.into_iter().collect(), &[], reservation)
     }
 
-    /// The same, with entries for the [`ChangeLog`] that become durable with the changes.
+    /// Like `submit`, but also commits entries for the [`ChangeLog`] atomically with the changes.
     pub fn submit_logged(&self, changes: Vec<Change>, log: &[u8], reservation: Reservation) -> Submitted {
         self.push(changes, log, reservation.0)
     }
 
-    /// The log of how commits change counts.
+    /// Returns the log that records how each commit changes the counters.
     #[must_use]
     pub fn change_log(&self) -> &ChangeLog {
         &self.0.shared.change_log
     }
 
-    /// Resolves when everything submitted before is durable, or has failed.
+    /// Returns a future that resolves when all changes submitted so far are durable or have failed.
     ///
     /// # Errors
-    /// When a batch that the barrier shares has failed, or the committer has ended.
+    /// Fails if the batch that contains the barrier fails, or if the committer has stopped.
     #[must_use]
     pub fn barrier(&self) -> Submitted {
         self.push(Vec::new(), &[], Held { is_urgent: true, ..Held::default() })
     }
 
-    /// Whether the engine takes no more writes, so that only a new start of the process helps. Reads may go on.
+    /// Returns whether the engine rejects all writes until the process restarts. Reads may still succeed.
     #[must_use]
     pub fn is_broken(&self) -> bool {
         let shared = &self.0.shared;
-        // The engine's background work may have failed while a commit waits for it: then no commit ever says so.
+        // Query the engine too. If its background work fails while a commit is waiting for that work, no commit ever reports the
+        // failure.
         if shared.broken.get().is_none()
             && let Err(error) = self.0.engine.health()
         {
@@ -189,14 +192,14 @@ impl Committer {
         shared.broken.get().is_some()
     }
 
-    /// How many batches have failed. Each is counted before the callback hears of it.
+    /// Returns the number of failed batches. Each is counted before it is rolled back.
     #[must_use]
     pub fn failed_batches(&self) -> u64 {
         self.0.shared.failed.load(Ordering::Acquire)
     }
 
-    /// The same, at a moment when the callback has heard of all of them. If more have failed after something was read, that may have
-    /// been taken back.
+    /// Waits until all failed batches have been rolled back, and returns their number. If `failed_batches` is higher after a
+    /// subsequent read, the value that was read may have been rolled back.
     pub async fn after_failures(&self) -> u64 {
         loop {
             let taken_back = self.0.shared.taken_back.load(Ordering::Acquire);
@@ -207,37 +210,37 @@ impl Committer {
         }
     }
 
-    /// Whether data can be queued, as far as is known. Costs one atomic load while there is room.
+    /// Returns whether the disk is believed to have space for new data. Costs one atomic load unless the disk is full.
     #[must_use]
     pub fn has_room(&self) -> bool {
         self.0.shared.guard.admit(Purpose::Data).is_ok()
     }
 
-    /// Whether writes are refused for want of disk space.
+    /// Returns whether writes are rejected because the disk is full.
     #[must_use]
     pub fn is_disk_full(&self) -> bool {
         self.0.shared.guard.is_full()
     }
 
-    /// Counts since the start.
+    /// Returns the committer's metrics.
     #[must_use]
     pub fn stats(&self) -> &Arc<StorageStats> {
         &self.0.shared.stats
     }
 
-    /// Bytes reserved and not yet committed.
+    /// Returns the number of bytes that are reserved but not yet committed.
     #[must_use]
     pub fn queued_bytes(&self) -> usize {
         let shared = &self.0.shared;
         shared.bytes_max.saturating_sub(shared.bytes_left.available_permits())
     }
 
-    /// Takes no more changes, commits what is queued and ends the committer. Returns when it has ended.
+    /// Rejects further changes, commits the queued ones, and waits for the committer to stop.
     pub async fn close(&self) {
         self.0.shared.end();
         let _ = self.0.shared.ended.submitted().await;
         let thread = self.0.thread.lock().take();
-        // It has nothing left to do, so this does not block.
+        // The thread has finished its work, so joining it does not block.
         if thread.is_some_and(|thread| thread.join().is_err()) {
             tracing::error!("the committer's thread panicked");
         }
@@ -293,7 +296,7 @@ impl Shared {
         })
     }
 
-    /// A write larger than the whole queue has it for itself.
+    /// Caps a reservation at the queue's capacity, so that a larger write occupies the whole queue instead of waiting forever.
     fn cap(&self, bytes: usize) -> u32 {
         u32::try_from(bytes.clamp(1, self.bytes_max)).unwrap_or(u32::MAX)
     }
@@ -302,12 +305,12 @@ impl Shared {
         self.broken.get().cloned().unwrap_or(StorageError::Closed)
     }
 
-    /// The callback has heard of all that has failed so far.
+    /// Records that all batches that have failed so far are rolled back.
     fn all_taken_back(&self) {
         self.taken_back.store(self.failed.load(Ordering::Acquire), Ordering::Release);
     }
 
-    /// Ends all waiting for an engine that will not write again.
+    /// Marks the engine as broken, and wakes all tasks that wait for queue capacity.
     fn break_down(&self, error: &StorageError) {
         let _ = self.broken.set(error.clone());
         self.bytes_left.close();
@@ -335,13 +338,13 @@ impl Shared {
         self.wake_if_due(queue);
     }
 
-    /// The next batch, once there is one; `None`: the queue is empty and takes no more.
+    /// Waits for the next batch. Returns `None` once the queue is closed and empty.
     async fn next_batch(&self) -> Option<Batch> {
         while self.queue.lock().is_idle() {
             self.filled.notified().await;
         }
-        // Where processors are scarce, threads that are ready to run may have changes to add, and the more a flush makes
-        // durable, the less each costs. Where they are not, this returns at once.
+        // If CPUs are scarce, yielding lets runnable threads add their changes, which spreads the cost of the sync over more
+        // writes. Otherwise this returns immediately.
         std::thread::yield_now();
         self.queue.lock().pop()
     }

@@ -1,4 +1,4 @@
-//! Batches that wait for the committer. Changes join the last batch until it is full, in the order of their coming.
+//! The queue of batches that wait for the committer. Changes are appended to the last batch in arrival order, until it is full.
 
 use super::completion::{Completion, Submitted};
 use crate::fault_injection;
@@ -8,9 +8,9 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use tokio::sync::OwnedSemaphorePermit;
 
-/// A batch takes no more changes once it has this many.
+/// A batch is full once it has this many changes.
 pub(super) const BATCH_CHANGES_MAX: usize = 1024;
-/// A batch takes no more changes once it has this many bytes.
+/// A batch is full once it has this many bytes.
 pub(super) const BATCH_BYTES_MAX: usize = 8 << 20;
 
 /// Changes that are committed together.
@@ -21,32 +21,32 @@ pub(super) struct Batch {
     pub(super) log: Vec<u8>,
     pub(super) bytes: usize,
     pub(super) held: Held,
-    /// Decided without asking the engine.
+    /// If set, the batch fails with this error without reaching the engine.
     pub(super) refused: Option<StorageError>,
     pub(super) completion: Arc<Completion>,
 }
 
-/// What submits hold of the queue's bounds, until it is dropped.
+/// The queue capacity that one or more submissions have reserved. Dropping it releases the capacity.
 #[derive(Default)]
 pub(super) struct Held {
-    /// Bytes, for data.
+    /// Permits for bytes of data.
     pub(super) bytes: Option<OwnedSemaphorePermit>,
-    /// Places for upkeep.
+    /// Permits for maintenance writes.
     pub(super) upkeep: Option<OwnedSemaphorePermit>,
-    /// Whether one of the submits was admitted as new data.
+    /// Whether any of the submissions was admitted as new data.
     pub(super) has_data: bool,
-    /// Whether one of the submits is awaited. Until then the batch may wait for more changes.
+    /// Whether a caller waits for any of the submissions. If not, the batch may be delayed to collect more changes.
     pub(super) is_urgent: bool,
 }
 
 #[derive(Default)]
 pub(super) struct Queue {
     batches: VecDeque<Batch>,
-    /// The committer waits to be woken.
+    /// Whether the committer is waiting to be woken.
     pub(super) idle: bool,
-    /// A timer will make the last batch urgent.
+    /// Whether a timer is running that will mark the last batch as urgent.
     pub(super) has_timer: bool,
-    /// No more changes are taken; the committer ends when the queue is empty.
+    /// Whether the queue is closed to new changes. The committer then stops when the queue is empty.
     pub(super) ending: bool,
 }
 
@@ -70,7 +70,7 @@ impl Queue {
         batch.completion.submitted()
     }
 
-    /// Queues changes that are not to be committed, so that the callback gets them in order.
+    /// Queues rejected changes as a batch of their own, so that `on_committed` still receives all changes in order.
     fn push_refused(&mut self, changes: Vec<Change>, held: Held, error: StorageError) -> Submitted {
         let batch = Batch { changes, held, refused: Some(error), ..Batch::default() };
         let submitted = batch.completion.submitted();
@@ -78,13 +78,13 @@ impl Queue {
         submitted
     }
 
-    /// Whether the committer has nothing to do. Then it has to wait, and is woken.
+    /// Returns whether the committer has nothing to do, and if so, records that it must be woken.
     pub(super) fn is_idle(&mut self) -> bool {
         self.idle = !self.is_due() && !self.ending;
         self.idle
     }
 
-    /// Whether the first batch is to be committed now.
+    /// Returns whether the first batch should be committed now.
     pub(super) fn is_due(&self) -> bool {
         self.batches.len() > 1
             || self.batches.front().is_some_and(|batch| batch.held.is_urgent || !batch.has_room())
@@ -106,7 +106,7 @@ impl Queue {
 }
 
 impl Batch {
-    /// Whether it takes more.
+    /// Returns whether the batch accepts more changes.
     fn has_room(&self) -> bool {
         self.refused.is_none() && self.changes.len() < BATCH_CHANGES_MAX && self.bytes < BATCH_BYTES_MAX
     }

@@ -6,7 +6,7 @@ use std::sync::mpsc;
 use std::task::{Context, Poll, Waker};
 use std::time::Instant;
 
-/// An engine whose commits wait for a permission each, so that a test decides what gathers behind them.
+/// An engine in which each commit waits for a permit, so that a test controls which changes queue up behind it.
 struct Gated {
     memory: MemoryEngine,
     permissions: Mutex<mpsc::Receiver<()>>,
@@ -59,7 +59,7 @@ fn is_pending(submitted: &mut Submitted) -> bool {
     std::pin::Pin::new(submitted).poll(&mut context) == Poll::Pending
 }
 
-/// Waits until the committer has begun a batch.
+/// Waits until the committer has started `batches` batches.
 fn wait_for_batches(engine: &Gated, batches: usize) {
     while engine.batches.lock().len() < batches {
         std::thread::yield_now();
@@ -72,7 +72,7 @@ async fn submit(committer: &Committer, change: Change) -> Submitted {
 }
 
 #[tokio::test]
-async fn what_comes_during_a_flush_is_one_batch_in_the_order_of_its_coming() {
+async fn changes_submitted_during_a_sync_form_one_batch_in_order() {
     let (engine, permit) = gated();
     let (heard, hears) = mpsc::channel();
     let tell = move |changes: &[Change], outcome: &Result<(), StorageError>| {
@@ -101,11 +101,11 @@ async fn what_comes_during_a_flush_is_one_batch_in_the_order_of_its_coming() {
 }
 
 #[tokio::test]
-async fn a_listener_hears_of_its_batch_and_at_once_if_that_has_ended() {
+async fn listener_is_called_after_its_batch_or_immediately_if_already_complete() {
     struct Heard(tokio::sync::mpsc::UnboundedSender<Result<(), StorageError>>);
     impl OnDurable for Heard {
         fn durable(self: Arc<Self>, outcome: Result<(), StorageError>) {
-            // Listeners may start a task.
+            // Listeners must be able to spawn tasks.
             drop(tokio::spawn(async {}));
             self.0.send(outcome).unwrap();
         }
@@ -126,7 +126,7 @@ async fn a_listener_hears_of_its_batch_and_at_once_if_that_has_ended() {
 }
 
 #[tokio::test]
-async fn a_batch_is_bounded_and_a_barrier_waits_for_all_before_it() {
+async fn batch_size_is_bounded_and_barrier_waits_for_all_earlier_batches() {
     let (engine, permit) = gated();
     let committer = Committer::start(engine.clone(), &Limits::default(), |_, _| {}).unwrap();
     let changes = queue::BATCH_CHANGES_MAX * 2 + 10;
@@ -176,7 +176,7 @@ async fn the_queue_is_bounded_in_bytes() {
 }
 
 #[tokio::test]
-async fn a_failed_commit_fails_what_was_queued_behind_it_and_nothing_later() {
+async fn failed_commit_fails_queued_changes_but_not_later_ones() {
     let (engine, permit) = gated();
     let failed = Arc::new(Mutex::new(Vec::new()));
     let tell = {
@@ -204,7 +204,7 @@ async fn a_failed_commit_fails_what_was_queued_behind_it_and_nothing_later() {
 }
 
 #[tokio::test]
-async fn a_full_disk_refuses_data_lets_upkeep_through_and_recovers_by_itself() {
+async fn full_disk_rejects_data_but_accepts_removals_and_recovers_automatically() {
     let engine = Arc::new(MemoryEngine::new());
     let limits = Limits { disk_reserve_bytes: 1000, ..Limits::default() };
     let disk = |bytes_free| engine.set_disk(DiskSpace { bytes_free, bytes_total: 5000 });
@@ -240,7 +240,7 @@ async fn a_full_disk_refuses_data_lets_upkeep_through_and_recovers_by_itself() {
 }
 
 #[tokio::test]
-async fn a_broken_engine_ends_all_waiting() {
+async fn broken_engine_fails_all_waiters() {
     let engine = Arc::new(MemoryEngine::new());
     let limits = Limits { commit_queue_bytes_max: 100, ..Limits::default() };
     let committer = Committer::start(engine.clone(), &limits, |_, _| {}).unwrap();
@@ -260,7 +260,7 @@ async fn a_broken_engine_ends_all_waiting() {
 }
 
 #[tokio::test]
-async fn a_key_too_long_is_refused_alone() {
+async fn invalid_key_length_fails_only_its_own_submission() {
     let (engine, permit) = gated();
     let committer = Committer::start(engine.clone(), &Limits::default(), |_, _| {}).unwrap();
     let first = submit(&committer, put("a", "")).await;
@@ -279,7 +279,7 @@ async fn a_key_too_long_is_refused_alone() {
 }
 
 #[tokio::test]
-async fn closing_commits_what_is_queued_and_refuses_the_rest() {
+async fn close_commits_queued_changes_and_rejects_new_ones() {
     let (engine, permit) = gated();
     let committer = Committer::start(engine.clone(), &Limits::default(), |_, _| {}).unwrap();
     let first = submit(&committer, put("a", "")).await;
@@ -295,7 +295,7 @@ async fn closing_commits_what_is_queued_and_refuses_the_rest() {
 }
 
 #[tokio::test]
-async fn in_simulation_commits_take_the_time_told_and_gather_batches() {
+async fn inline_committer_simulates_commit_time_and_batches_changes() {
     let engine = Arc::new(MemoryEngine::new());
     let commit_time = Duration::from_millis(20);
     let committer = Committer::inline(engine.clone(), &Limits::default(), commit_time, |_, _| {});

@@ -1,4 +1,4 @@
-//! Commits batches one after the other, on a thread of its own or as a task of a simulated node.
+//! Commits batches sequentially, on a dedicated thread or as a task of a simulated node.
 
 use super::Shared;
 use super::completion::Completion;
@@ -11,17 +11,18 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 
-/// The side of the queue that commits.
+/// The consumer of the commit queue.
 pub(super) struct Worker<F> {
     pub(super) shared: Arc<Shared>,
     pub(super) engine: Arc<dyn Engine>,
     pub(super) on_committed: F,
-    /// Whose tasks wait, if they are on other threads.
+    /// The runtime of the waiting tasks, if the worker runs outside it.
     pub(super) runtime: Option<Handle>,
 }
 
 impl<F: Fn(&[Change], &Result<(), StorageError>)> Worker<F> {
-    /// Commits until the queue ends. `commit_time`: what each commit takes in a simulation; meanwhile the next batch gathers.
+    /// Commits batches until the queue is closed and empty. `commit_time` is the simulated duration of a commit, during which the
+    /// next batch accumulates.
     pub(super) async fn run(self, commit_time: Option<Duration>) {
         while let Some(batch) = self.shared.next_batch().await {
             if let Some(commit_time) = commit_time {
@@ -55,7 +56,7 @@ impl<F: Fn(&[Change], &Result<(), StorageError>)> Worker<F> {
             shared.stats.refused.inc();
         })?;
         let started = Instant::now();
-        // A panic must not leave waiting tasks without an answer. The engine is not used for writes after one.
+        // Catch panics, so that waiting tasks still get an outcome. After a panic, the engine is not written to again.
         let outcome = catch_unwind(AssertUnwindSafe(|| self.engine.commit(&batch.changes)));
         let outcome = match outcome {
             Ok(outcome) => outcome.map_err(StorageError::from),
@@ -74,13 +75,12 @@ impl<F: Fn(&[Change], &Result<(), StorageError>)> Worker<F> {
         outcome
     }
 
-    /// Fails a batch and all that may have been computed from it.
+    /// Fails a batch, and all queued batches, which may depend on it.
     ///
-    /// A change is computed under its key's lock from what is pending, and queued before the lock is let go. The
-    /// callback, which takes that lock, makes the pending changes of the batch forgotten; a writer that was computing from
-    /// them has queued the result by then. So whatever is in the queue afterwards may build on a change that was not
-    /// stored, and fails as well; what comes later is computed from what the engine has. No task is notified before that,
-    /// so a retry after a failure is not taken for a change that built on it.
+    /// A writer computes a change from the pending value while holding the key's lock, and queues it before unlocking.
+    /// `on_committed` takes the same lock to discard the failed batch's pending values, so any change computed from them is in
+    /// the queue by then. All queued changes must therefore fail too, and later changes are computed from the engine's contents.
+    /// Tasks are notified only after the queue is drained, so that a retry is not mistaken for a dependent change.
     fn fail(&self, batch: Batch, error: StorageError) {
         let mut failed = vec![self.report(batch, Err(error.clone()))];
         loop {
@@ -96,7 +96,7 @@ impl<F: Fn(&[Change], &Result<(), StorageError>)> Worker<F> {
         failed.into_iter().for_each(|reported| self.finish(reported));
     }
 
-    /// Reports the outcome of a batch to the callback.
+    /// Reports the outcome of a batch to `on_committed`.
     fn report(&self, batch: Batch, outcome: Result<(), StorageError>) -> Reported {
         let Batch { changes, held, completion, .. } = batch;
         if !changes.is_empty() {
@@ -108,7 +108,8 @@ impl<F: Fn(&[Change], &Result<(), StorageError>)> Worker<F> {
         Reported { held, completion, outcome }
     }
 
-    /// Notifies waiting tasks, once the callback has heard of all that fails together.
+    /// Notifies the tasks that wait for a batch. After a failure, call it only when all dependent batches have been rolled back
+    /// too.
     fn finish(&self, reported: Reported) {
         let Reported { held, completion, outcome } = reported;
         self.shared.all_taken_back();
@@ -117,7 +118,7 @@ impl<F: Fn(&[Change], &Result<(), StorageError>)> Worker<F> {
     }
 }
 
-/// A batch whose outcome the callback knows.
+/// A batch whose outcome has been reported to `on_committed`.
 struct Reported {
     held: Held,
     completion: Arc<Completion>,
@@ -125,7 +126,7 @@ struct Reported {
 }
 
 impl<F> Drop for Worker<F> {
-    /// However the worker ends, no task waits for it forever.
+    /// Fails the remaining batches, so that no task waits forever, however the worker exits.
     fn drop(&mut self) {
         self.shared.all_taken_back();
         let left = {
