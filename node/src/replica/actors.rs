@@ -1,8 +1,8 @@
-//! Which actor a new dot is given, so that no dot is ever issued twice (Riak's kv679).
+//! Chooses the actor for each new dot, so that no dot is ever issued twice (Riak's kv679).
 //!
-//! An actor is an incarnation and a *birth*. A node takes a new birth for each key that it has no trustworthy state for: not found here, last
-//! written before this start, or dropped since. Otherwise a node that crashed between sending and syncing a write would give its dot to
-//! another one.
+//! An actor ID consists of the node's incarnation and a unique number, its *birth*. A node starts a new actor for any key whose
+//! local state it cannot trust: the key is missing, was last written before the process started, or has been dropped since.
+//! Otherwise a node that crashed after sending a write but before syncing it would reuse that write's dot for a different write.
 
 use crate::fault_injection;
 use crate::storage::{ActorIds, Committer, EngineError};
@@ -14,12 +14,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 pub(super) struct Actors {
     incarnation: u64,
     actor_ids: ActorIds,
-    /// By hash slot: births below this one belong to state that was gone in between; they are not continued.
+    /// For each hash slot, the lowest birth that may be reused. The local state of older actors may have been dropped at some
+    /// point.
     floors: Vec<AtomicU64>,
-    /// The same of all slots, after a failed commit: dots may have been taken back here, but not at the peers that had been sent them.
-    /// And births before those that grow are not continued either.
+    /// The lowest birth that may be reused in any slot. It is raised after a failed commit, which may roll back dots that peers
+    /// have already received. It is also raised when births become monotonic.
     floor: AtomicU64,
-    /// Failed commits that `floor` accounts for.
+    /// The number of failed commits that `floor` accounts for.
     failed_commits: AtomicU64,
     committer: Committer,
 }
@@ -37,10 +38,11 @@ impl Actors {
         }
     }
 
-    /// Has births grow from now on, which all members know how to read. Returns whether that is new.
+    /// Switches to births that increase across restarts. All members must support them. Returns `false` if it had already
+    /// switched.
     ///
     /// # Errors
-    /// When the engine fails.
+    /// Fails if the engine fails.
     pub(super) fn grow(&self, now_ms: u64) -> Result<bool, EngineError> {
         let is_new = self.actor_ids.grow(now_ms)?;
         if is_new {
@@ -49,7 +51,8 @@ impl Actors {
         Ok(is_new)
     }
 
-    /// Continues this node's own actor of the key if the state here is trustworthy for it; else a new birth.
+    /// Returns the actor for a write: this node's existing actor for the key if the local state can be trusted, and otherwise a
+    /// new one.
     pub(super) fn of(&self, token: Token, mine: Option<&Object>) -> Actor {
         match mine.and_then(|object| self.own(token, object)) {
             Some(actor) if !fault_injection::is("actor-for-each-write") => actor,
@@ -60,28 +63,30 @@ impl Actors {
         }
     }
 
-    /// The actor that this node goes on with where this object is known.
+    /// Returns this node's trusted actor in an object, if there is one.
     fn own(&self, token: Token, object: &Object) -> Option<Actor> {
         let is_trusted = |actor| self.is_trusted(token, actor) || fault_injection::is("dot-reuse-after-crash");
         object.own_actor(self.incarnation, is_trusted)
     }
 
-    /// A new actor for the transactions of one ballot.
+    /// Returns a new actor for the transactions of one ballot.
     pub(super) fn of_transactions(&self) -> Actor {
         Actor::of_transactions(self.incarnation, self.actor_ids.next())
     }
 
-    /// Whether all that was issued by this actor of this node is known here, if any of it is.
+    /// Returns whether an actor of this node may be reused: a local object that contains the actor also has the actor's latest
+    /// dot.
     fn is_trusted(&self, token: Token, actor: Actor) -> bool {
         let floor = self.floors.get(usize::from(token.slot()));
         let floor = floor.map_or(0, |floor| floor.load(Ordering::Acquire)).max(self.floor());
         actor.birth >= floor && self.actor_ids.is_of_this_start(actor.birth)
     }
 
-    /// Of a key that was dropped as a leftover, or whose deletion was collected, nothing is known here any more; but a
-    /// replica that has missed it, or a client with an old context, may bring back an actor of this node, and how far
-    /// it had counted is unknown. It is not continued, nor is any other birth of its hash slot until now, which
-    /// does no harm.
+    /// Retires an actor of this node if an incoming object has dots from it that the local copy lacks.
+    ///
+    /// When a key is dropped after a partition move, or its tombstone is collected, the node forgets its actor's counter. A
+    /// replica that missed the removal, or a client with an old context, may bring the actor back with an outdated counter, so
+    /// reusing it could repeat a dot. All other existing actors of the hash slot are retired too, which is harmless.
     pub(super) fn invalidate_actor(&self, token: Token, mine: Option<&Object>, incoming: &Object) {
         let Some(theirs) = self.own(token, incoming) else { return };
         let ours = mine.and_then(|mine| self.own(token, mine));
@@ -93,8 +98,8 @@ impl Actors {
         }
     }
 
-    /// After a failed commit no birth issued before is continued: the state it was in is gone here, while peers may
-    /// have been sent it.
+    /// Returns the lowest birth that may be reused in any slot. A failed commit retires all existing actors, because peers may
+    /// have received dots that were rolled back here.
     fn floor(&self) -> u64 {
         let failed = self.committer.failed_batches();
         if failed != self.failed_commits.load(Ordering::Acquire) {

@@ -1,8 +1,9 @@
-//! Timestamps that were ahead of this node's wall clock when it saw them.
+//! Tracks timestamps that were ahead of this node's wall clock when it received them.
 //!
-//! They come from a clock that is ahead, or below data level 5 from a repeated write. A coordinator that has missed such a value would give a
-//! later write an earlier timestamp, and that write would be lost. So replicas report such values, and the coordinator writes once more.
-//! They report no others: those were written concurrently, and either may win.
+//! They come from a clock that is ahead or, below data level 5, from a retried write. A coordinator that has missed such a value
+//! would give a later write an earlier timestamp, and that write would be lost. So replicas report such values, and the
+//! coordinator repeats the write with a later timestamp. Other newer values are not reported: they were written concurrently, so
+//! either write may win.
 
 use super::Replica;
 use dynamo::hlc::{Clock, Hlc};
@@ -10,12 +11,12 @@ use dynamo::object::Object;
 use dynamo::token::Token;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
-/// Clocks that are right differ by less, in milliseconds.
+/// Maximum skew between correctly synchronized clocks, in milliseconds.
 pub const SKEW_TOLERATED_MS: u64 = 50;
-/// So long after its timestamp a write may still wait for an answer, in milliseconds.
+/// Maximum time after its timestamp for which a write may still be in flight, in milliseconds.
 const UNDER_WAY_MS_MAX: u64 = 10_000;
 
-/// The latest of them, in milliseconds since 1970.
+/// The latest timestamp that was ahead of the wall clock, in Unix milliseconds.
 #[derive(Default)]
 pub(super) struct Ahead(AtomicU64);
 
@@ -28,7 +29,8 @@ impl Ahead {
 }
 
 impl Replica {
-    /// The newest timestamp of a key, if it may have been ahead. Then a write with an earlier one may have begun after it was answered.
+    /// Returns a key's newest timestamp if it may have been ahead of the wall clock. In that case, a write with an earlier
+    /// timestamp may have started after that value was acknowledged.
     #[must_use]
     pub fn dated_ahead(&self, token: Token, key: &[u8], placement_epoch: u64) -> Option<Hlc> {
         let ahead_ms = self.ahead.0.load(SeqCst);
@@ -36,7 +38,8 @@ impl Replica {
             return None;
         }
         let object = Object::decode(self.read(token, key, placement_epoch).ok()??).ok()?;
-        // A clock that was set ahead stands still until the wall clock is there, and is noted only until it is near.
+        // Allow for the tolerance: a logical clock that is ahead stands still until the wall clock catches up, and its timestamps
+        // are no longer recorded once they are within the tolerance.
         object.max_timestamp().filter(|newest| newest.millis() <= ahead_ms + SKEW_TOLERATED_MS)
     }
 }

@@ -1,4 +1,4 @@
-//! Names of keys that change here, for nodes whose clients keep copies of any key.
+//! Collects the keys that change on this node, for nodes whose clients use client-side caching in broadcast mode.
 
 use annulus_redis::database::Database;
 use bytes::Bytes;
@@ -8,39 +8,39 @@ use std::mem::take;
 use std::sync::atomic::{AtomicBool, Ordering};
 use uuid::Uuid;
 
-/// How long a node is told after it has asked for it.
+/// How long a node's subscription lasts unless it is renewed.
 const LASTS_MS: u64 = 5_000;
-/// Most bytes of names that are kept.
+/// Maximum size of the keys that are buffered in one interval.
 const BYTES_MAX: usize = 8 << 20;
-/// What a name takes besides its bytes.
+/// Memory overhead of each buffered key.
 const NAME_BYTES: usize = 64;
 
-/// Which keys have changed lately, if any node has asked.
+/// The keys that have changed recently. They are collected only while a node is subscribed.
 #[derive(Default)]
 pub struct Changes {
     /// The nodes that receive reports, by incarnation.
     listeners: Mutex<BTreeMap<Uuid, Listener>>,
-    /// Whether there is any. Keys are changed all the time, and hardly ever does anyone ask.
+    /// Whether there are any subscribers. Lets writes skip the locks, since writes are frequent and subscribers are rare.
     is_any: AtomicBool,
-    /// Those of this turn, and of the one before.
+    /// The keys that changed in the current interval and in the previous one.
     names: Mutex<[Names; 2]>,
 }
 
 #[derive(Default)]
 struct Listener {
-    /// When its subscription expires, in milliseconds since 1970.
+    /// When the subscription expires, in Unix milliseconds.
     until_ms: u64,
-    /// Whether a report to it may have been lost, and nothing has been sent since to make up for that.
+    /// Whether a report to this node may have been lost, and no full invalidation has been sent since.
     has_gap: bool,
 }
 
-/// Names of keys, as clients know them.
+/// A set of changed keys, named as clients see them.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Names {
-    /// Each once.
+    /// The keys that have changed.
     pub keys: HashSet<Bytes>,
     bytes: usize,
-    /// There were too many: any key may have changed.
+    /// Set if any key may have changed, for example because there were too many to list.
     pub any: bool,
 }
 
@@ -59,12 +59,12 @@ impl Changes {
         self.listeners.lock().entry(node).and_modify(|listener| listener.has_gap = true);
     }
 
-    /// Returns whether there was a gap, which the caller has to close by reporting that any key may have changed.
+    /// Returns and clears a node's gap flag. If it was set, the caller must report that any key may have changed.
     pub fn take_gap(&self, node: Uuid) -> bool {
         self.listeners.lock().get_mut(&node).is_some_and(|listener| take(&mut listener.has_gap))
     }
 
-    /// A key holds something else than before.
+    /// Records that a key has changed.
     pub fn note(&self, stored: &[u8]) {
         if !self.is_any.load(Ordering::SeqCst) || !Database::of(stored).is_of_clients() {
             return;
@@ -81,15 +81,15 @@ impl Changes {
         }
     }
 
-    /// Any key may hold something else than before.
+    /// Records that any key may have changed.
     pub fn note_any(&self) {
         if self.is_any.load(Ordering::SeqCst) {
             self.names.lock()[0] = Names { any: true, ..Names::default() };
         }
     }
 
-    /// Begins another turn. Returns whom to tell of the one before the last, and its names: by now a read that came before the change has
-    /// been answered.
+    /// Starts a new interval. Returns the subscribers, and the keys that changed in the interval before the one that just ended.
+    /// The delay ensures that reads which preceded a change are answered before the invalidation is sent.
     pub fn turn(&self, now_ms: u64) -> (Vec<Uuid>, Names) {
         let mut listeners = self.listeners.lock();
         listeners.retain(|_, listener| listener.until_ms > now_ms);
@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_told_to_those_who_ask_and_once() {
+    fn changed_keys_are_reported_once_and_only_while_subscribed() {
         let (changes, node) = (Changes::default(), Uuid::from_u128(1));
         changes.note(b"before");
         changes.listen(node, 1000);
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn too_many_are_any() {
+    fn too_many_changed_keys_are_reported_as_any_key() {
         let changes = Changes::default();
         changes.listen(Uuid::nil(), 0);
         (0..=BYTES_MAX / NAME_BYTES).for_each(|number: usize| changes.note(&number.to_be_bytes()));

@@ -1,10 +1,12 @@
-//! Restores the counters and the sums of anti-entropy at a start, without reading the objects.
+//! Restores the counters and the anti-entropy checksums at startup, without scanning the objects.
 //!
-//! A *checkpoint* has them as of one record of the change log, and the [`ledger`] writes what each later commit changes. A start replays
-//! those records. In the background, they are folded into a new checkpoint and deleted; a clean stop does so too.
+//! A *checkpoint* contains their values as of one record of the change log, and the [`ledger`] logs how each later commit changes
+//! them. Startup replays those records. A background task folds the records into a new checkpoint and deletes them, as does a
+//! clean shutdown.
 //!
-//! The checkpoint counts only with its *header*, under the key `sums`. Earlier releases keep their own counts there, and delete that key at
-//! every start. So after a rollback, whose writes are not logged, the objects are counted again.
+//! The checkpoint is valid only together with its *header*, under the key `sums`. Earlier releases store their own counters under
+//! that key, and delete it at every start. So after a rollback to such a release, which does not log its writes, the objects are
+//! recounted.
 //!
 //! ```text
 //! header = version:u8 (4)  first_record:u64  cleared_until:u64*  crc32:u32      little endian
@@ -22,26 +24,26 @@ use std::time::Duration;
 const HEADER_KEY: &[u8] = b"sums";
 const CHECKPOINT_KEY: &[u8] = b"sums-checkpoint";
 const VERSION: u8 = 4;
-/// The log is folded once it reaches either of these sizes. A checkpoint takes 1.3 MB, and a start replays about this much at most.
+/// The log is folded once it reaches either of these limits, which bound the replay at startup. A checkpoint takes 1.3 MB.
 const RECORDS_MAX: u64 = 8192;
 const LOG_BYTES_MAX: u64 = 8 << 20;
 const FOLD_INTERVAL: Duration = Duration::from_secs(1);
-/// No checkpoint is written with less free disk space, except at a clean stop.
+/// Minimum free disk space for writing a checkpoint, except at a clean shutdown.
 const FREE_BYTES_MIN: u64 = 16 << 20;
 
-/// Counts as of a record of the log.
+/// The counters and checksums as of one record of the log.
 struct Checkpoint {
     counters: Counters,
     leaves: Leaves,
-    /// The first record that the counts do not include.
+    /// The first record that the checkpoint does not include.
     first_record: u64,
-    /// For each database, a flush of which nothing is left to be removed. Empty: unknown.
+    /// For each database, the time of a flush whose hidden keys have all been removed. Empty if unknown.
     cleared_until: Vec<u64>,
     /// Keys of the records before `first_record` that are still stored.
     folded: Vec<Bytes>,
 }
 
-/// Restores or recounts what a node stores, and turns the change log on.
+/// Restores the counters and checksums, or recomputes them, and enables the change log.
 pub(super) fn restore(
     engine: &dyn Engine,
     log: &ChangeLog,
@@ -59,7 +61,7 @@ pub(super) fn restore(
     Ok((checkpoint.counters, checkpoint.leaves))
 }
 
-/// For a store that is new, was last opened by an earlier release, or has a corrupt checkpoint.
+/// Creates a checkpoint for a store that is new, was last opened by an earlier release, or has a corrupt checkpoint.
 fn first_checkpoint(
     engine: &dyn Engine,
     log: &ChangeLog,
@@ -70,7 +72,7 @@ fn first_checkpoint(
     let kept = header.clone().and_then(kept::decode);
     let (is_kept, folded) = (kept.is_some(), record_keys(engine, 0)?);
     let (counters, leaves) = kept.map_or_else(|| recount::count(engine, flushed.of_first()), Ok)?;
-    // Earlier releases keep their counts only if no flushed key is left.
+    // Earlier releases save their counters only if all flushed keys have been removed.
     let cleared_until = if is_kept { flushed.times() } else { Vec::new() };
     let first_record = folded.last().and_then(|key| ChangeLog::number(key)).unwrap_or(0) + 1;
     let checkpoint = Checkpoint { counters, leaves, first_record, cleared_until, folded };
@@ -88,12 +90,13 @@ fn first_checkpoint(
 }
 
 impl Replica {
-    /// Folds the change log into the checkpoint whenever it has grown or a flush has been cleared, for as long as the node runs.
+    /// Runs until the node stops, and folds the change log into the checkpoint whenever the log is large or the keys of a flush
+    /// have all been removed.
     pub async fn keep_checkpoint(self: Arc<Self>, reserve_bytes: u64) {
         let log = self.committer().change_log();
         let header = self.reader().run(Work::Scan, |engine| Header::load(engine).ok().flatten()).await;
         let (Some(mut folded), mut folded_bytes) = (header, 0) else { return };
-        // On a full disk, deletions fill the log, and folding it frees more than it writes.
+        // Fold the log even on a full disk: deletions keep growing it, and folding frees more space than it uses.
         let has_room = || {
             let is_enough = |disk: DiskSpace| disk.bytes_free >= reserve_bytes / 4 + FREE_BYTES_MIN;
             self.committer().has_room() || self.engine().disk_for_deletions().is_ok_and(is_enough)
@@ -119,7 +122,8 @@ impl Replica {
         }
     }
 
-    /// Replaces the records before a number by a new checkpoint. After an error, the old checkpoint and the records still apply.
+    /// Replaces the records before number `end` with a new checkpoint. After an error, the old checkpoint and the records remain
+    /// valid.
     async fn fold_log(&self, end: u64) -> Result<(), ReplicaError> {
         self.committer().barrier().await?;
         let cleared_until = self.flushed.cleared_until();
@@ -133,21 +137,22 @@ impl Replica {
         let changes = changes.unwrap_or_else(|| vec![remove(Bytes::from_static(HEADER_KEY))]);
         let reservation = self.committer().reserve_control().await;
         self.committer().submit(changes, reservation).await?;
-        // Only now: while the header is stored, the log has to be complete.
+        // Disable the log only after the header is removed, because the log must be complete while the header exists.
         if is_corrupt {
             self.committer().change_log().stop();
         }
         Ok(())
     }
 
-    /// Saves the counts in memory as a checkpoint, which spares the collector most scans after the next start. To be called once the
-    /// committer is closed and nothing else writes. Returns whether they were saved; if not, the log still applies.
+    /// Saves the in-memory counters as a checkpoint, which spares the garbage collector most scans after the next start. Call it
+    /// only when the committer is closed and nothing else writes. Returns whether they were saved; if not, the log remains valid.
     ///
     /// # Errors
-    /// When the engine fails; then nothing is saved.
+    /// Fails if the engine fails. Nothing is saved in that case.
     pub fn keep_counts(&self) -> Result<bool, EngineError> {
         let (engine, counts) = (self.engine().as_ref(), kept::encode(&self.counters, &self.leaves));
-        // An object is counted and becomes pending under one lock. So if none is pending now, the counts are those of the engine.
+        // A write is counted and becomes pending under the same lock. So if no write is pending, the counters match the engine's
+        // contents.
         if self.failed_commits() > 0 || self.objects.overlay.has_pending() {
             return Ok(false);
         }
@@ -165,7 +170,7 @@ impl Replica {
 }
 
 impl Checkpoint {
-    /// The stored checkpoint with the records before `end` applied. `None`: there is none, or it cannot be decoded.
+    /// Loads the stored checkpoint and replays the records before `end`. Returns `None` if it is missing or cannot be decoded.
     fn load(engine: &dyn Engine, end: u64) -> Result<Option<Self>, EngineError> {
         let Some(Header { first_record, cleared_until }) = Header::load(engine)? else { return Ok(None) };
         let counts = engine.get(Space::Meta, CHECKPOINT_KEY)?.and_then(kept::decode);
@@ -198,7 +203,7 @@ impl Checkpoint {
         Some(self)
     }
 
-    /// Has the slots scanned in which flushed keys may be left.
+    /// Schedules a scan of the slots that may still contain flushed keys.
     fn expect_hidden_keys(&self, flushed: &Flushed, now: Hlc) {
         flushed.look_for_what_is_left(&self.counters, &self.cleared_until);
         if !flushed.is_any_left() {
@@ -240,7 +245,7 @@ impl Header {
     }
 }
 
-/// The commit that stores a checkpoint and deletes the records that it includes.
+/// Returns the changes that store a checkpoint and delete the records that it includes.
 fn changes(header: &Header, counts: Bytes, folded: &[Bytes]) -> Vec<Change> {
     let put = |key, value| Change::Put { space: Space::Meta, key: Bytes::from_static(key), value };
     let stored = [put(HEADER_KEY, header.encode()), put(CHECKPOINT_KEY, counts)];

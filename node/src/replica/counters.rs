@@ -1,6 +1,6 @@
-//! How many keys and bytes are here, kept as they change.
+//! Counters of this node's keys and bytes, updated incrementally with each write.
 //!
-//! Counted by hash slot, of which no partition is a part: so the counts stay right when the partitions split.
+//! They are maintained per hash slot. A slot never spans partitions, so the counters remain correct when partitions are split.
 
 use annulus_redis::collections::named_by;
 use annulus_redis::database::{self, Database};
@@ -12,40 +12,42 @@ use dynamo::token::{PartitionCount, SLOTS, Token, slots};
 use std::ops::Range;
 use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering, Ordering::SeqCst};
 
-/// No slot has as many keys or bytes; and those of all slots together can be counted too.
+/// Exclusive upper bound for the keys or bytes of one slot. It is low enough that the sum over all slots cannot overflow.
 const COUNT_END: i64 = 1 << 48;
 
-/// How many databases clients can choose.
+/// Number of databases that clients can select.
 const DATABASES: usize = Database::COUNT as usize;
 
-/// Pause between two looks at an object that notes much, in milliseconds.
+/// Interval between attempts to prune an oversized version vector, in milliseconds.
 pub const NOTES_PAUSE_MS: u64 = 10_000;
 
-/// Counts of one hash slot.
+/// The counters of one hash slot.
 #[derive(Debug)]
 struct Count {
     live: AtomicI64,
-    /// Those of them that are of another database than 0.
+    /// Number of live keys in databases other than 0.
     elsewhere: AtomicI64,
     items: AtomicI64,
     bytes: AtomicI64,
-    /// Objects that hold nothing and never will again.
+    /// Number of objects that have no live value regardless of the time, such as tombstones.
     dead: AtomicI64,
-    /// No object here that counts as live expires before this time, no field of a hash, no transfer is to be ended, and no notes removed.
+    /// The earliest time at which the slot may need garbage collection: a key or a hash field expires, a cross-slot transfer must
+    /// be finished, or a version vector should be pruned.
     due_ms: AtomicU64,
     since_flush: SinceFlush,
 }
 
-/// The number of keys written since the last flush: of database 0 in one hash slot, or of another database in all.
+/// Counts the keys written since the last flush. Database 0 has one such counter per hash slot, and each other database has one
+/// in total.
 #[derive(Debug, Default)]
 struct SinceFlush {
-    /// The number of that flush, and below it the count. Zero: it is not known.
+    /// The flush's sequence number in the high bits, and the count in the low bits. Zero if the count is unknown.
     keys: AtomicU64,
-    /// The latest time at which anything here was written since the node has started.
+    /// The latest timestamp written since the node started.
     newest: AtomicU64,
 }
 
-/// Bits of the count. A flush that comes while a key is counted changes the number above it.
+/// Number of low bits that hold the count. A concurrent flush changes the high bits, which makes an update of the count retry.
 const SINCE_FLUSH_BITS: u32 = 48;
 
 impl SinceFlush {
@@ -54,9 +56,10 @@ impl SinceFlush {
         (keys > 0).then_some(keys & ((1 << SINCE_FLUSH_BITS) - 1))
     }
 
-    /// Starts the count for the flush of this number. It stays unknown if a later key has been written already.
+    /// Restarts the count for the flush with this sequence number. The count stays unknown if a key newer than the flush has
+    /// already been written.
     fn restart(&self, number: u64, until: Hlc) {
-        // In this order: a concurrent write is seen here, or sees the number.
+        // The order matters: either this sees a concurrent write, or that write sees the new sequence number.
         self.keys.store(number << SINCE_FLUSH_BITS, SeqCst);
         if self.newest.load(SeqCst) > until.0 {
             self.keys.store(0, SeqCst);
@@ -64,7 +67,7 @@ impl SinceFlush {
     }
 
     fn replace(&self, database: u8, flushed_until: &AtomicU64, before: Weight, after: Weight) {
-        // First, so that a flush sees this write or is seen below.
+        // Update this first, so that a concurrent flush either sees this write or is seen below.
         self.newest.fetch_max(after.written.0, SeqCst);
         let _ = self.keys.fetch_update(SeqCst, SeqCst, |keys| {
             let until = Hlc(flushed_until.load(SeqCst));
@@ -74,42 +77,43 @@ impl SinceFlush {
             let (before, after) = (counts(before), counts(after));
             (keys > 0 && before != after).then(|| {
                 let counted = keys + after - before;
-                // A removed key was never counted if a wrong clock had dated it after the flush.
+                // On underflow the count becomes unknown. That happens if a wrong clock had timestamped a removed key after the
+                // flush, so that it was never counted.
                 if counted >> SINCE_FLUSH_BITS == keys >> SINCE_FLUSH_BITS { counted } else { 0 }
             })
         });
     }
 }
 
-/// Counts of everything that is here.
+/// The counters of all objects on this node.
 #[derive(Debug)]
 pub struct Counters {
     slots: Vec<Count>,
-    /// Keys of each database that hold something, but for those of database 0: they are all others that clients have.
+    /// Number of live keys in each database. The entry for database 0 is unused, because its count is derived from the total.
     databases: [AtomicI64; DATABASES],
-    /// Objects with more [notes](Object::notes) than this are looked at, too.
+    /// Objects with more [version vector entries](Object::notes) than this are scheduled for pruning.
     notes_max: AtomicUsize,
-    /// For each database except 0, which is counted by hash slot.
+    /// The keys written since the last flush, for each database except 0, which is counted per hash slot.
     databases_since_flush: [SinceFlush; DATABASES],
-    /// Until when each database was flushed, and the number of flushes since the node started.
+    /// The time of each database's last flush, and the number of flushes since the node started.
     flushed_until: [AtomicU64; DATABASES],
     flushes: AtomicU64,
 }
 
-/// A sum over partitions.
+/// The sum of the counters of several hash slots.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Sum {
-    /// Keys that hold something; expired ones are counted until they are swept.
+    /// Number of live keys. Expired keys count until they are garbage-collected.
     pub live: u64,
-    /// Those of them that are of another database than 0.
+    /// Number of live keys in databases other than 0.
     pub elsewhere: u64,
-    /// Keys, those of tombstones included.
+    /// Number of keys, including tombstones.
     pub items: u64,
-    /// Bytes of keys and encoded objects.
+    /// Total size of the keys and encoded objects.
     pub bytes: u64,
 }
 
-/// What one stored object adds to its partition's counts.
+/// The contribution of one stored object to the counters of its hash slot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Weight {
     live: i64,
@@ -118,18 +122,18 @@ pub struct Weight {
     database: u8,
     items: i64,
     bytes: i64,
-    /// As the object says it; `None` for no object, too.
+    /// The result of `Object::dead_from_ms`. Also `None` if there is no object.
     dead_from_ms: Option<u64>,
-    /// When there is something else to be done about it: the first field of a hash expires, or a transfer is to be ended.
+    /// When other work is due for the object: its first hash field expires, or a cross-slot transfer must be finished.
     due_from_ms: Option<u64>,
     notes: usize,
-    /// When it was written last.
+    /// The timestamp of the object's last write.
     written: Hlc,
-    /// Tells the collections of which it names pages from others; zero: there are none.
+    /// A fingerprint of the collections whose pages the object refers to. Zero if there are none.
     collections: u64,
 }
 
-/// How the change of one object changes the counts of its hash slot.
+/// The change to a hash slot's counters that results from changing one object.
 #[derive(Clone, Copy, Debug)]
 pub struct Delta {
     pub(super) live: i64,
@@ -138,12 +142,12 @@ pub struct Delta {
     pub(super) items: i64,
     pub(super) bytes: i64,
     pub(super) dead: i64,
-    /// When the collector has to look at the slot.
+    /// When the garbage collector must scan the slot.
     pub(super) due_ms: Option<u64>,
 }
 
 impl Weight {
-    /// Weight of an encoded object. One that is absent or cannot be decoded weighs nothing.
+    /// Returns the weight of an encoded object, or zero if the object is missing or cannot be decoded.
     pub(super) fn of_stored(key: &[u8], encoded: Option<&Bytes>) -> Self {
         let object = encoded.and_then(|encoded| Some((Object::decode(encoded.clone()).ok()?, encoded.len())));
         object.map(|(object, bytes)| Self::of(key, &object, bytes)).unwrap_or_default()
@@ -153,7 +157,7 @@ impl Weight {
         self.written
     }
 
-    /// Weight of a key with an object that takes `encoded_bytes`.
+    /// Returns the weight of a key and its object, whose encoded size is `encoded_bytes`.
     #[must_use]
     pub fn of(key: &[u8], object: &Object, encoded_bytes: usize) -> Self {
         let live = i64::from(object.visible(0).is_some());
@@ -173,7 +177,7 @@ impl Weight {
 }
 
 impl Default for Counters {
-    /// Zero everywhere.
+    /// Returns counters that are all zero.
     fn default() -> Self {
         let nothing = |_| Count {
             live: AtomicI64::new(0),
@@ -196,7 +200,7 @@ impl Default for Counters {
 }
 
 impl Counters {
-    /// Replaces what was counted as `before` by `after`, at the place of `token`. Returns the difference.
+    /// Updates the counters of the token's hash slot for an object that changes from `before` to `after`. Returns the difference.
     pub fn replace(&self, token: Token, before: Weight, after: Weight) -> Delta {
         let dead_from_ms = after.dead_from_ms.filter(|&due_ms| due_ms > 0);
         let notes_much = after.notes > self.notes_max.load(Ordering::Relaxed);
@@ -205,7 +209,7 @@ impl Counters {
         let delta = Delta {
             live: after.live - before.live,
             elsewhere: after.elsewhere - before.elsewhere,
-            // Both are of the same key, or one is of none.
+            // Both weights belong to the same key, and the weight of a missing object has database 0.
             database: after.database.max(before.database),
             items: after.items - before.items,
             bytes: after.bytes - before.bytes,
@@ -225,7 +229,7 @@ impl Counters {
         delta
     }
 
-    /// Adds a difference to the counts of a hash slot, except those since the last flush.
+    /// Adds a difference to the counters of a hash slot, except the count of keys since the last flush.
     pub(super) fn apply(&self, slot: u16, delta: &Delta) {
         let Some(count) = self.slots.get(usize::from(slot)) else { return };
         count.live.fetch_add(delta.live, Ordering::Relaxed);
@@ -243,7 +247,8 @@ impl Counters {
         }
     }
 
-    /// A database was flushed until this time. From now on, keys that are written later are counted, unless there are some already.
+    /// Records that a database was flushed at `until`, and starts counting the keys written after that. The count stays unknown
+    /// where such keys already exist.
     pub(super) fn database_flushed(&self, database: usize, until: Hlc) {
         let Some(flushed_until) = self.flushed_until.get(database) else { return };
         flushed_until.fetch_max(until.0, SeqCst);
@@ -254,14 +259,14 @@ impl Counters {
         }
     }
 
-    /// Nothing is counted yet, and database 0 was flushed until this time.
+    /// Returns empty counters for a store whose database 0 was flushed at `until`.
     pub(super) fn since(until: Hlc) -> Self {
         let counters = Self::default();
         counters.database_flushed(0, until);
         counters
     }
 
-    /// All that is counted was written after this flush of database 0, and before now.
+    /// Declares that all counted keys of database 0 were written after its flush at `until`, and before `now`.
     pub(super) fn all_are_since(&self, until: Hlc, now: Hlc) {
         self.database_flushed(0, until);
         for (slot, count) in self.slots.iter().enumerate() {
@@ -270,51 +275,51 @@ impl Counters {
         }
     }
 
-    /// How many keys of database 0 a hash slot has that were written since that was flushed. `None`: it is not known, since others were
-    /// written to it meanwhile.
+    /// Returns the number of keys in a hash slot that were written to database 0 since its last flush. Returns `None` if that is
+    /// unknown, as when the slot was written to during the flush.
     #[must_use]
     pub fn keys_since_flush(&self, slot: usize) -> Option<u64> {
         self.slots.get(slot)?.since_flush.keys()
     }
 
-    /// The number of keys written to a database other than 0 since it was flushed, if that is known.
+    /// Returns the number of keys written to a database other than 0 since its last flush, if that is known.
     pub(super) fn database_keys_since_flush(&self, database: usize) -> Option<u64> {
         self.databases_since_flush.get(database)?.keys()
     }
 
-    /// Keys of database 0 that hold something in a hash slot, with those that were flushed.
+    /// Returns the number of live keys of database 0 in a hash slot, including flushed keys that have not been removed yet.
     #[must_use]
     pub fn keys(&self, slot: usize) -> u64 {
         let Sum { live, elsewhere, .. } = Sum::over(self.slots.get(slot));
         live.saturating_sub(elsewhere)
     }
 
-    /// How many objects of these hash slots hold nothing, expired ones left out.
+    /// Returns the number of objects without a live value in these hash slots, not counting expired ones.
     #[must_use]
     pub fn dead(&self, slots: Range<usize>) -> u64 {
         let counts = self.slots.get(slots).unwrap_or_default();
         u64::try_from(counts.iter().map(|count| count.dead.load(Ordering::Relaxed)).sum::<i64>()).unwrap_or(0)
     }
 
-    /// Whether a hash slot has keys that hold something. Expired ones count until they are swept.
+    /// Returns whether a hash slot has live keys. Expired keys count until they are garbage-collected.
     #[must_use]
     pub fn has_live(&self, slot: u16) -> bool {
         self.slots.get(usize::from(slot)).is_some_and(|count| count.live.load(Ordering::Relaxed) > 0)
     }
 
-    /// The hash slots in these ranges that have such keys.
+    /// Returns the hash slots in these ranges that have live keys.
     #[must_use]
     pub fn live_slots(&self, ranges: &[Range<usize>]) -> Vec<u16> {
         self.select(ranges, |count| count.live.load(Ordering::Relaxed) > 0)
     }
 
-    /// The hash slots in these ranges with objects that hold nothing.
+    /// Returns the hash slots in these ranges that have objects without a live value, such as tombstones.
     #[must_use]
     pub fn dead_slots(&self, ranges: &[Range<usize>]) -> Vec<u16> {
         self.select(ranges, |count| count.dead.load(Ordering::Relaxed) > 0)
     }
 
-    /// The hash slots in these ranges that are [due](Counters::is_due).
+    /// Returns the hash slots in these ranges that are [due](Counters::is_due) for garbage collection.
     #[must_use]
     pub fn due_slots(&self, ranges: &[Range<usize>], now_ms: u64) -> Vec<u16> {
         self.select(ranges, |count| count.due_ms.load(Ordering::Relaxed) <= now_ms)
@@ -332,25 +337,25 @@ impl Counters {
         selected
     }
 
-    /// Whether a hash slot may have objects that have expired by now, or of which something else is [due](Counters::due).
+    /// Returns whether a hash slot may have expired objects, or other garbage collection work that is [due](Counters::due).
     #[must_use]
     pub fn is_due(&self, slot: usize, now_ms: u64) -> bool {
         self.slots.get(slot).is_some_and(|count| count.due_ms.load(Ordering::Relaxed) <= now_ms)
     }
 
-    /// Has objects looked at that have more notes than this.
+    /// Sets the number of version vector entries above which an object is scheduled for pruning.
     pub(super) fn limit_notes(&self, notes_max: usize) {
         self.notes_max.store(notes_max, Ordering::Relaxed);
     }
 
-    /// Has all objects looked at.
+    /// Schedules a garbage collection scan of every hash slot that has objects.
     pub(super) fn look_everywhere(&self) {
         for count in self.slots.iter().filter(|count| count.items.load(Ordering::Relaxed) > 0) {
             count.due_ms.store(0, Ordering::Relaxed);
         }
     }
 
-    /// Hash slots with keys of database 0 that hold something, or with those of others.
+    /// Returns the hash slots that have live keys in database 0 (if `of_first`) or in another database (if `of_others`).
     pub(super) fn slots_with_keys(&self, of_first: bool, of_others: bool) -> impl Iterator<Item = u16> {
         let has_keys = move |count: &Count| {
             let (live, elsewhere) = (count.live.load(Ordering::Relaxed), count.elsewhere.load(Ordering::Relaxed));
@@ -359,8 +364,9 @@ impl Counters {
         (0..).zip(&self.slots).filter(move |(_, count)| has_keys(count)).map(|(slot, _)| slot)
     }
 
-    /// Forgets when objects of a hash slot expire. The caller looks at all of them then, and says of each that
-    /// will expire that it is [`due`](Counters::due). A look that is not [ended](SlotScan::end) has to be taken again.
+    /// Starts a garbage collection scan of a hash slot, and clears the slot's due time. The caller must visit every object, and
+    /// call [`due`](Counters::due) for each one that will expire. If the scan is dropped before it [ends](SlotScan::end), the
+    /// slot is due again immediately.
     #[must_use]
     pub fn look(&self, slot: usize) -> SlotScan<'_> {
         if let Some(count) = self.slots.get(slot) {
@@ -369,14 +375,14 @@ impl Counters {
         SlotScan { counters: self, slot: Some(slot) }
     }
 
-    /// An object of a hash slot expires at this time.
+    /// Schedules a garbage collection scan of a hash slot for `at_ms`, unless one is due earlier.
     pub fn due(&self, slot: usize, at_ms: u64) {
         if let Some(count) = self.slots.get(slot) {
             count.due_ms.fetch_min(at_ms, Ordering::Relaxed);
         }
     }
 
-    /// Writes all counts down.
+    /// Encodes the counters.
     pub(super) fn encode(&self, bytes: &mut BytesMut) {
         for Count { live, elsewhere, items, bytes: size, dead, due_ms, since_flush: _ } in &self.slots {
             [live, elsewhere, items, size, dead]
@@ -387,8 +393,9 @@ impl Counters {
         self.databases.iter().for_each(|count| bytes.put_i64_le(count.load(Ordering::Relaxed)));
     }
 
-    /// Reads what [`encode`](Counters::encode) has written; `None`: it ends too early, or lacks a count. `by_database`: else an
-    /// earlier version has written it, which did not tell databases apart.
+    /// Decodes the output of [`encode`](Counters::encode). `by_database` is `false` for the older format, which has no
+    /// per-database counters. Returns `None` if the input is truncated or invalid, or lacks per-database counters that are
+    /// needed.
     pub(super) fn decode(bytes: &mut Bytes, by_database: bool) -> Option<Self> {
         let possible = |count: &i64| (0..COUNT_END).contains(count);
         let count = |bytes: &mut Bytes| bytes.try_get_i64_le().ok().filter(possible).map(AtomicI64::new);
@@ -408,7 +415,7 @@ impl Counters {
         (by_database || counters.total().elsewhere == 0).then_some(counters)
     }
 
-    /// Keys that hold something, by the number of their database. `total`: what [`total`](Counters::total) has returned.
+    /// Returns the number of live keys in each database. `total` is the result of [`total`](Counters::total).
     #[must_use]
     pub fn by_database(&self, total: &Sum) -> [u64; DATABASES] {
         let mut counts =
@@ -417,25 +424,25 @@ impl Counters {
         counts
     }
 
-    /// Counts of one of `count` partitions.
+    /// Returns the sum for one partition, in a ring of `count` partitions.
     #[must_use]
     pub fn of(&self, partition: u32, count: PartitionCount) -> Sum {
         self.of_slots(slots(partition, count))
     }
 
-    /// Counts of a range of hash slots.
+    /// Returns the sum for a range of hash slots.
     #[must_use]
     pub fn of_slots(&self, slots: Range<usize>) -> Sum {
         Sum::over(self.slots.get(slots).unwrap_or_default())
     }
 
-    /// Counts of everything.
+    /// Returns the sum for all hash slots.
     #[must_use]
     pub fn total(&self) -> Sum {
         Sum::over(&self.slots)
     }
 
-    /// Sum over those of `count` partitions that `select` names.
+    /// Returns the sum for the partitions that `select` accepts, in a ring of `count` partitions.
     #[must_use]
     pub fn sum(&self, count: PartitionCount, select: impl Fn(u32) -> bool) -> Sum {
         let selected = (0..count.get()).filter(|partition| select(*partition));
@@ -443,7 +450,7 @@ impl Counters {
     }
 }
 
-/// A look at all objects of a hash slot.
+/// A guard for a running scan of a hash slot. Dropping it without calling `end` reschedules the scan.
 #[derive(Debug)]
 pub struct SlotScan<'a> {
     counters: &'a Counters,
@@ -451,7 +458,7 @@ pub struct SlotScan<'a> {
 }
 
 impl SlotScan<'_> {
-    /// All were looked at.
+    /// Marks the scan as complete.
     pub fn end(mut self) {
         self.slot = None;
     }
@@ -492,7 +499,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_counted_that_were_written_since_a_flush() {
+    fn keys_written_since_a_flush_are_counted() {
         let (counters, nothing, token) = (Counters::default(), Weight::default(), Token(0));
         let keys = || counters.keys_since_flush(token.slot().into());
         counters.replace(token, nothing, weight("a", 10));

@@ -1,4 +1,4 @@
-//! This node's clock, as it dates plain writes and transactions. `dynamo::dating` has the rules.
+//! Assigns timestamps to plain writes and transactions from this node's clock. The rules are in `dynamo::dating`.
 
 use super::{Replica, ReplicaError};
 use crate::fault_injection;
@@ -9,31 +9,32 @@ use dynamo::object::Object;
 use dynamo::ring::LEVEL_SINGLE_TIMESTAMP;
 use std::time::Duration;
 
-/// How far a proposed timestamp may be behind this node's clock, in milliseconds. With an older one, the sender's clock may be behind a write
-/// that this replica has missed.
+/// Maximum age of a proposed timestamp by this node's clock, in milliseconds. If it is older, the sender's clock may be behind a
+/// write that this replica has missed.
 pub const PROPOSAL_AGE_MAX_MS: u64 = 250;
 
 impl Replica {
-    /// Whether a plain write keeps one timestamp across its attempts, and transactions are backdated.
+    /// Returns whether a plain write keeps one timestamp across retries, and transactions are backdated.
     #[must_use]
     pub fn dates_writes_once(&self) -> bool {
         self.level() >= LEVEL_SINGLE_TIMESTAMP
     }
 
-    /// How long after its timestamp a plain write may be stored and acknowledged.
+    /// Returns how long after its timestamp a plain write may still be stored and acknowledged.
     #[must_use]
     pub fn write_lifetime(&self) -> Duration {
         Duration::from_millis(self.write_lifetime_ms)
     }
 
-    /// A timestamp for a plain write, later than `after` and than this node's clock.
+    /// Returns a timestamp for a plain write that is later than both `after` and this node's clock.
     #[must_use]
     pub fn write_timestamp(&self, after: Hlc) -> Hlc {
         let wall = (self.wall)();
         self.clock.lock().for_write(wall, after, self.member_number())
     }
 
-    /// The same after a replica has refused a timestamp and named its latest. The replica's clock counts if this one is too far ahead of it.
+    /// Returns a new timestamp for a plain write after a replica has rejected the previous one and reported its `latest`. If this
+    /// node's clock is too far ahead of the replica's, the result is just after `latest` instead.
     #[must_use]
     pub fn write_timestamp_near(&self, latest: Hlc) -> Hlc {
         let own = self.write_timestamp(latest);
@@ -44,9 +45,11 @@ impl Replica {
         }
     }
 
-    /// The earliest timestamp that the result of a transaction may get. `None`: it is not backdated, since no plain write races with it.
+    /// Returns the earliest timestamp to which a transaction's result may be backdated. Returns `None` if it is not backdated:
+    /// below data level 5, and for internal keys, on which no plain write races with it.
     ///
-    /// `began` is from before the transaction read anything, so that a flush during a pause of this node hides its result too.
+    /// `began` must be taken before the transaction reads anything, so that a flush that happens while this node is stalled hides
+    /// the result too.
     #[must_use]
     pub fn earliest_timestamp(&self, key: &[u8], began: Hlc) -> Option<Hlc> {
         let is_backdated = self.dates_writes_once()
@@ -55,9 +58,9 @@ impl Replica {
         is_backdated.then(|| began.minus_ms(self.write_lifetime_ms).max(self.flushed.of(key).next()))
     }
 
-    /// The timestamp of a plain write that this node coordinates. `None`: the write is superseded.
+    /// Returns the timestamp for a plain write that this node coordinates, or `None` if the write is superseded.
     ///
-    /// `undecided`: the newest timestamp in an undecided transaction on the key.
+    /// `undecided` is the newest timestamp that an undecided transaction writes to the key.
     pub(super) fn date_write(
         &self,
         key: &[u8],
@@ -79,8 +82,8 @@ impl Replica {
         self.decide(dating, &mut self.clock.lock(), wall_ms, stored)
     }
 
-    /// The timestamp of a change in a transaction, by a [stopped clock](Replica::stopped_clock). `None`: it is a plain write that is
-    /// superseded.
+    /// Returns the timestamp for a change in a transaction, from a [stopped clock](Replica::stopped_clock). Returns `None` if the
+    /// change is a plain write that is superseded.
     pub(super) fn date_change(
         &self,
         key: &[u8],

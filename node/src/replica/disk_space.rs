@@ -1,4 +1,5 @@
-//! Disk space: reporting live data to the engine so that it can free the rest, and deciding which changes a full disk still accepts.
+//! Disk space: reports live data to the engine so that it can reclaim the rest, and classifies writes to decide which a full disk
+//! still accepts.
 
 use super::{Replica, ReplicaError};
 use crate::storage::{Advice, Live, Purpose};
@@ -29,13 +30,13 @@ impl Replica {
         }
     }
 
-    /// The purpose of storing an object. One that is deleted, expired or flushed counts as a deletion: the collector removes a key only
-    /// once all replicas have the same object.
+    /// Classifies the write of an object. A deleted, expired or flushed object counts as a deletion, because the garbage
+    /// collector removes a key only when all replicas have the same object.
     pub(super) fn purpose_of_object(&self, key: &[u8], object: &Object, otherwise: Purpose) -> Purpose {
         if !self.committer().has_room() && self.is_gone(key, object) { Purpose::Deletion } else { otherwise }
     }
 
-    /// The purpose of accepting a proposal.
+    /// Classifies the write that accepts a proposal.
     pub(super) fn purpose_of_proposal(&self, proposal: &Proposal) -> Result<Purpose, ReplicaError> {
         if self.committer().has_room() {
             return Ok(Purpose::Data);
@@ -44,20 +45,21 @@ impl Replica {
         Ok(match (self.adds_data(&proposal.items)?, self.adds_data(&proposal.before)?) {
             (false, false) => Purpose::Deletion,
             (true, _) if !is_recovery => Purpose::Data,
-            // Until the earlier batch is stored, nothing on the slot can be deleted or moved.
+            // Until the earlier batch is stored, no key of the slot can be deleted or moved, so it may use the reserve for
+            // rebalancing.
             _ => Purpose::Rebalancing,
         })
     }
 
-    /// The purpose of applying the items of a decided batch.
+    /// Classifies the write that applies the items of a decided batch.
     pub(super) fn purpose_of_items(&self, items: &[Item]) -> Result<Purpose, ReplicaError> {
         Ok(if self.committer().has_room() || self.adds_data(items)? { Purpose::Data } else { Purpose::Deletion })
     }
 
-    /// Whether items contain new live objects that together are no smaller than the objects which the items replace.
+    /// Returns whether the items contain new live objects whose total size is at least that of the objects that they replace.
     fn adds_data(&self, items: &[Item]) -> Result<bool, ReplicaError> {
         let (mut added_bytes, mut replaced_bytes) = (0, 0);
-        // A commit record is small, and deletions over several slots need it.
+        // Commit records are exempt: they are small, and cross-slot deletions need them.
         for Item { key, object } in
             items.iter().filter(|item| !item.object.is_empty() && !is_commit_record(&item.key))
         {

@@ -1,8 +1,8 @@
-//! Databases that were flushed. Of each it is known until when: what was written up to then is not shown any more, whichever holder has a
-//! copy, and is removed behind.
+//! `FLUSHDB` and `FLUSHALL`. Each database has a *flush time*. Values written up to that time are hidden on every replica, and
+//! are removed in the background.
 //!
-//! All nodes keep these times for good, and tell them to others before anything else. So there is one for a database and not one for each of
-//! its keys, and a copy that comes late brings nothing back.
+//! All nodes store the flush times permanently, and send them to their peers ahead of any other message. A flush therefore needs
+//! one timestamp per database instead of one tombstone per key, and a delayed copy cannot resurrect a key.
 
 mod announced;
 
@@ -21,22 +21,23 @@ use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
 const KEY: &[u8] = b"flushed";
-/// Hash slots that are looked at before requests get their turn.
+/// Number of hash slots to scan before yielding to requests.
 const SLOTS_AT_ONCE: usize = 64;
-/// Most hash slots that one round looks at.
+/// Maximum number of hash slots that one call of `look_for_hidden` scans.
 const SLOTS_MAX: usize = 1024;
 
-/// Until when databases were flushed.
+/// The flush times of all databases.
 pub(super) struct Flushed {
-    /// Timestamps, by the number of the database; zero: never.
+    /// The flush time of each database, or zero if it was never flushed.
     until: Vec<AtomicU64>,
-    /// Grows before and after each change, so that it differs for whoever has seen a part of one. Zero: none was ever flushed.
+    /// Incremented before and after each change, so that a reader that saw a partial change also sees a different version later.
+    /// Zero if no database was ever flushed.
     version: AtomicU64,
     /// For each database, the version at which it was last flushed.
     versions: Vec<AtomicU64>,
-    /// For each hash slot how often something was noted that may be left and is not shown; zero: nothing is.
+    /// For each hash slot, how often it was marked as possibly containing hidden keys. Zero if it contains none.
     left: Vec<AtomicU64>,
-    /// Held while they change, and until that is queued: so the last one to be stored is the newest.
+    /// Held from changing the flush times until their write is queued, so that the last write has the newest times.
     queuing: Mutex<()>,
     announced: AnnouncedFlushes,
 }
@@ -57,12 +58,12 @@ impl Flushed {
         databases.iter().for_each(|&database| self.versions[database].store(version, SeqCst));
     }
 
-    /// The times of all databases.
+    /// Returns the flush times of all databases.
     pub(super) fn times(&self) -> Vec<u64> {
         self.until.iter().map(|until| until.load(SeqCst)).collect()
     }
 
-    /// The same, if everything that these flushes hide has been removed.
+    /// Returns the flush times if all keys that they hide have been removed, and `None` otherwise.
     pub(super) fn cleared_until(&self) -> Option<Vec<u64>> {
         let _queuing = self.queuing.lock();
         (!self.is_any_left()).then(|| self.times())
@@ -72,12 +73,12 @@ impl Flushed {
         Hlc(self.until.iter().map(|until| until.load(SeqCst)).max().unwrap_or(0))
     }
 
-    /// Until when database 0 was flushed.
+    /// Returns the flush time of database 0.
     pub(super) fn of_first(&self) -> Hlc {
         Hlc(self.until[0].load(SeqCst))
     }
 
-    /// Until when the database of a key was flushed.
+    /// Returns the flush time of a key's database.
     pub(super) fn of(&self, key: &[u8]) -> Hlc {
         let until = self.until.get(usize::from(Database::of(key).number()));
         Hlc(until.map_or(0, |until| until.load(SeqCst)))
@@ -87,12 +88,13 @@ impl Flushed {
         object.max_timestamp().is_some_and(|newest| newest <= self.of(key))
     }
 
-    /// Whether something may be left anywhere.
+    /// Returns whether any hash slot may still contain hidden keys.
     pub(super) fn is_any_left(&self) -> bool {
         self.left.iter().any(|left| left.load(SeqCst) > 0)
     }
 
-    /// Has all hash slots looked at in which something may be hidden of the databases that were flushed later than this.
+    /// Schedules a scan of the hash slots that may contain hidden keys of any database whose flush time is later than in
+    /// `before`.
     pub(super) fn look_for_what_is_left(&self, counters: &Counters, before: &[u64]) {
         let is_newer =
             |(at, until): (usize, &AtomicU64)| until.load(SeqCst) > before.get(at).copied().unwrap_or(0);
@@ -110,46 +112,48 @@ impl Flushed {
 }
 
 impl Replica {
-    /// Flushes that are about to come.
+    /// Returns the flushes that have been announced but have no flush time yet.
     #[must_use]
     pub fn announced_flushes(&self) -> &AnnouncedFlushes {
         &self.flushed.announced
     }
 
-    /// The times, as nodes tell them to each other.
+    /// Returns the flush times, in the form that nodes exchange.
     #[must_use]
     pub fn flushed_until(&self) -> Vec<u64> {
         self.flushed.times()
     }
 
-    /// The same if they have changed since `told`, which was zero at first; else nothing.
+    /// Returns the flush times if they have changed since version `told`, and updates `told`, which starts at zero. Otherwise
+    /// returns an empty list.
     pub fn flushed_since(&self, told: &mut u64) -> Vec<u64> {
         if self.flushes() == *told || fault_injection::is("flush-not-passed-on") {
             return Vec::new();
         }
-        // Of all databases that were flushed together.
+        // Take the lock, so that the result includes all databases that were flushed together.
         let _queuing = self.flushed.queuing.lock();
         *told = self.flushes();
         self.flushed_until()
     }
 
-    /// A number that grows with each flush of any database.
+    /// Returns a version number that increases with each flush of any database.
     #[must_use]
     pub fn flushes(&self) -> u64 {
         self.flushed.version.load(SeqCst)
     }
 
-    /// The value of [`flushes`](Self::flushes) when a database was last flushed. A transaction has to read a key again if this is greater
-    /// than that number was before the read.
+    /// Returns the value of [`flushes`](Self::flushes) at a database's last flush. A transaction must reread a key if this is
+    /// higher than `flushes` was before the read.
     #[must_use]
     pub fn last_flush(&self, database: Database) -> u64 {
         self.flushed.versions.get(usize::from(database.number())).map_or(0, |version| version.load(SeqCst))
     }
 
-    /// Hides what databases held until these times, and returns once that is durable. Later writes on this node get later timestamps.
+    /// Hides all values written up to the given flush times, and waits until those times are durable. Later writes on this node
+    /// get later timestamps.
     ///
     /// # Errors
-    /// If it could not be stored. The data is hidden until the next start nevertheless.
+    /// Fails if the times cannot be stored. The data still stays hidden until the node restarts.
     pub async fn flush(&self, until: &[u64]) -> Result<(), ReplicaError> {
         if !until.is_empty() {
             self.begin_flush(until).await.await?;
@@ -157,7 +161,7 @@ impl Replica {
         Ok(())
     }
 
-    /// Like [`flush`](Self::flush), but returns as soon as the data is hidden and the times are queued for the disk.
+    /// Like [`flush`](Self::flush), but returns as soon as the data is hidden and the times are queued for commit.
     pub async fn begin_flush(&self, until: &[u64]) -> Submitted {
         let reservation = self.committer().reserve_control().await;
         let _queuing = self.flushed.queuing.lock();
@@ -165,7 +169,7 @@ impl Replica {
         let newer: Vec<usize> = (0..before.len().min(until.len())).filter(|&at| before[at] < until[at]).collect();
         if !newer.is_empty() {
             self.flushed.raise_version(&newer);
-            // The clock first, so that no new write is hidden.
+            // Advance the clock first, so that no new write is hidden.
             self.clock.lock().pass(Hlc(until.iter().copied().max().unwrap_or(0)));
             newer.iter().for_each(|&database| self.flushed.until[database].store(until[database], SeqCst));
             self.flushed.raise_version(&newer);
@@ -173,25 +177,25 @@ impl Replica {
             self.flushed.look_for_what_is_left(&self.counters, &before);
             self.changes.note_any();
         }
-        // Even if nothing is new: an earlier commit may have failed.
+        // Store the times even if they are unchanged, because an earlier commit may have failed.
         let value = self.flushed_until().into_iter().flat_map(u64::to_be_bytes).collect();
         let change = Change::Put { space: Space::Meta, key: Bytes::from_static(KEY), value };
         self.committer().submit([change], reservation)
     }
 
-    /// Whether something that was written to a key at this time is gone since its database was flushed.
+    /// Returns whether a flush hides a value that was written to the key at `written`.
     #[must_use]
     pub fn is_flushed(&self, key: &[u8], written: Hlc) -> bool {
         written <= self.flushed.of(key)
     }
 
-    /// Whether all of an object is.
+    /// Returns whether a flush hides all values of an object.
     #[must_use]
     pub fn hides(&self, key: &[u8], object: &Object) -> bool {
         self.flushed.hides(key, object)
     }
 
-    /// An object as it is shown: without what is gone.
+    /// Returns the object without the values that a flush hides.
     #[must_use]
     pub fn without_flushed(&self, key: &[u8], object: Object) -> Object {
         match self.flushed.of(key) {
@@ -200,7 +204,7 @@ impl Replica {
         }
     }
 
-    /// Takes note of an object that has come and is hidden.
+    /// Schedules garbage collection of the slot if a flush hides a newly stored object.
     pub(super) fn note_hidden(&self, slot: u16, key: &[u8], object: &Object) {
         if self.hides(key, object) {
             self.flushed.look_at(slot);
@@ -208,10 +212,11 @@ impl Replica {
         }
     }
 
-    /// How many keys of database 0 are shown of some hash slots. Keys are read only of slots that were written to while it was flushed.
+    /// Returns the number of visible keys of database 0 in the given hash slots. Scans only the slots that were written to during
+    /// a flush.
     ///
     /// # Errors
-    /// When the engine cannot be read.
+    /// Fails if the engine cannot be read.
     pub async fn count_shown(&self, slots: impl IntoIterator<Item = usize>) -> Result<u64, ReplicaError> {
         let (mut shown, mut unknown) = (0, Vec::new());
         for slot in slots {
@@ -222,7 +227,7 @@ impl Replica {
             }
         }
         if !unknown.is_empty() {
-            // What is counted and not yet in the engine is found there.
+            // Wait for pending writes, so that the scan finds them in the engine.
             self.committer().barrier().await?;
         }
         for slots in unknown.chunks(SLOTS_AT_ONCE) {
@@ -234,8 +239,8 @@ impl Replica {
         Ok(shown)
     }
 
-    /// The number of keys of each database on this node. It reads nothing, so it includes flushed keys where the database was written to
-    /// during the flush, and after a restart. `total`: [`Counters::total`].
+    /// Returns the number of keys in each database on this node. It uses only the counters, so it may include flushed keys if the
+    /// database was written to during the flush, or after a restart. `total` is the result of [`Counters::total`].
     #[must_use]
     pub fn keys_by_database(&self, total: &Sum) -> [u64; Database::COUNT as usize] {
         let mut keys = self.counters.by_database(total);
@@ -248,10 +253,10 @@ impl Replica {
         keys
     }
 
-    /// Finds out in which hash slots nothing is left.
+    /// Scans the hash slots that are marked as containing hidden keys, and unmarks those in which none remain.
     ///
     /// # Errors
-    /// When the engine cannot be read.
+    /// Fails if the engine cannot be read.
     pub async fn look_for_hidden(&self) -> Result<(), ReplicaError> {
         if self.flushes() == 0 || !self.flushed.is_any_left() {
             return Ok(());
@@ -266,7 +271,8 @@ impl Replica {
         Ok(())
     }
 
-    /// How many keys of database 0 are shown of a hash slot. Unless `all` are to be counted, it ends at the first that is hidden.
+    /// Scans a hash slot, and returns its number of visible keys in database 0. Unless `all` is set, it stops at the first hidden
+    /// key.
     async fn look_at_slot(&self, slot: usize, all: bool) -> Result<u64, EngineError> {
         let left = &self.flushed.left[slot];
         let noted = left.load(SeqCst);
@@ -288,7 +294,7 @@ impl Replica {
         };
         let (shown, is_left) = self.reader().run(Work::Scan, look).await?;
         if !is_left {
-            // Unless more was noted meanwhile.
+            // Unmark the slot, unless it was marked again during the scan.
             let _ = left.compare_exchange(noted, 0, SeqCst, SeqCst);
         }
         Ok(shown)

@@ -1,4 +1,4 @@
-//! Objects that go: of partitions that no list names this node for, and those whose deletion is collected.
+//! Removes objects: leftovers of partitions that this node no longer replicates, and garbage-collected tombstones.
 
 use super::{Replica, ReplicaError, token_and_key};
 use crate::fault_injection;
@@ -7,11 +7,12 @@ use bytes::Bytes;
 use dynamo::reconcile::{item_hash, leaf};
 
 impl Replica {
-    /// Forgets an object for whose partition no list names this node, if it is what others have confirmed to have: `confirmed` has
-    /// the sums of leaves from `first_leaf` on as they were before that. Of a leaf that has changed since everything stays.
+    /// Removes an object of a partition that this node no longer replicates, provided that the replicas have confirmed that they
+    /// have it. `confirmed` holds the local checksums of the leaves from `first_leaf` on, taken before that confirmation. Nothing
+    /// is removed from a leaf that has changed since.
     ///
     /// # Errors
-    /// When the engine cannot be read; nothing was forgotten.
+    /// Fails if the engine cannot be read. Nothing is removed in that case.
     pub async fn forget_unlisted(
         &self,
         storage_key: &Bytes,
@@ -21,7 +22,7 @@ impl Replica {
         let reservation = self.committer().reserve_control().await;
         let Some((token, _)) = token_and_key(storage_key) else { return Ok(None) };
         Ok(self.objects.remove_if(storage_key, reservation, |value| {
-            // Under the lock: a write that a newer ring lets in comes after this removal, not before it.
+            // Check the ring under the key's lock, so that a write admitted by a newer ring is ordered after this removal.
             let Some(installed) = self.ring.load() else { return false };
             let listed = installed.me.is_some_and(|me| installed.placement(token).names(me));
             if listed && !fault_injection::is("leftovers-ignore-second-list") {
@@ -37,11 +38,11 @@ impl Replica {
         })?)
     }
 
-    /// Removes an object under the ring of `epoch` if `decide` says so of what is here. `None`: it stays or is gone
-    /// already.
+    /// Removes an object if the ring is still at `epoch` and `decide` returns `true` for its current value. Returns `None` if the
+    /// object is kept or does not exist.
     ///
     /// # Errors
-    /// When the engine cannot be read; nothing was removed.
+    /// Fails if the engine cannot be read. Nothing is removed in that case.
     pub async fn collect(
         &self,
         storage_key: &Bytes,
@@ -49,7 +50,7 @@ impl Replica {
         decide: impl FnOnce(&Bytes) -> bool,
     ) -> Result<Option<Submitted>, ReplicaError> {
         let reservation = self.committer().reserve_control().await;
-        // Under the lock: what a newer ring lets in comes after this removal, not before it.
+        // Check the epoch under the key's lock, so that a write admitted by a newer ring is ordered after this removal.
         Ok(self
             .objects
             .remove_if(storage_key, reservation, |current| self.ring.epoch() == epoch && decide(current))?)

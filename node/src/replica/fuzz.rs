@@ -1,4 +1,4 @@
-//! Damaged bytes to what is read back from this node's own disk: hints, kept counts, storage keys.
+//! Fuzzes the decoders for data that this node reads from its own disk: hints, saved counters and storage keys.
 
 use super::hints::{Hints, split_hint_key, target_and_token};
 use super::{ReplicaError, kept, split_storage_key, storage_key};
@@ -31,8 +31,8 @@ fn hint_key(noise: &mut Noise) -> Vec<u8> {
 }
 
 #[test]
-fn keys_survive_anything() {
-    // Sharing bytes takes a little; none are copied.
+fn key_decoders_survive_corrupt_input() {
+    // The allocation limit allows for sharing the bytes, but not for copying them.
     fuzz("storage keys and keys of hints", |noise| {
         let good = hint_key(noise);
         let bytes = Bytes::from(damaged(noise, &good, b"other"));
@@ -52,13 +52,13 @@ fn keys_survive_anything() {
 }
 
 #[test]
-fn kept_counts_survive_anything() {
+fn saved_counters_decoder_survives_corrupt_input() {
     let (counters, leaves) = (Counters::default(), Leaves::default());
     let good = kept::encode(&counters, &leaves);
     fuzz("kept counts", |noise| {
         let mut bytes = damaged(noise, &good, &good[..100]);
         if noise.one_in(2) && bytes.len() > 4 {
-            // As if it had been written like this.
+            // Fix the checksum, so that the corrupt bytes reach the decoder.
             let end = bytes.len() - 4;
             let checksum = crc32fast::hash(&bytes[..end]).to_le_bytes();
             bytes[end..].copy_from_slice(&checksum);
@@ -71,9 +71,9 @@ fn kept_counts_survive_anything() {
     });
 }
 
-/// Whatever stands where hints are kept: a node starts with it, walks over it, and takes and gives up hints beside it.
+/// With arbitrary bytes in the hints keyspace, a node must still start, scan the hints, and add and remove other hints.
 #[test]
-fn hints_on_disk_survive_anything() {
+fn hint_store_survives_corrupt_entries() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     fuzz("hints", |noise| runtime.block_on(hints_among_damaged_ones(noise)));
 }
@@ -105,7 +105,8 @@ async fn hints_among_damaged_ones(noise: &mut Noise) {
     let all: Vec<_> = pages.collect();
     assert_eq!(all.len() as u64, hints.held().0, "what can be delivered is what is counted");
     for (target, hint) in all {
-        // A hint for the same key again is merged with what is there; if that is damaged it is refused, and nothing is lost.
+        // A second hint for a key is merged with the stored one. If the stored hint is corrupt, the new one is rejected rather
+        // than lost.
         let sound = Object::decode(hint.object.clone());
         let more = object(noise);
         match (hints.hold(target, hint.token, &hint.key, more.encode()).await, sound) {

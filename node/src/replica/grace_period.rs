@@ -1,8 +1,8 @@
-//! Grace periods: waiting until everything that was under way at some moment has ended.
+//! Grace periods: waits until all operations that were in flight at a given moment have finished.
 //!
-//! An operation takes objects from a replica and passes them on: to a peer, into a hint, or back into a replica. Tombstones are
-//! removed only after all operations have ended that may have read something older; see `dynamo::collect`. The counting is that of
-//! sleepable read-copy-update: two counters that take turns, of which one drains.
+//! An operation reads objects from a replica and passes them on: to a peer, into a hint, or back into a replica. A tombstone is
+//! removed only after all operations that may have read an older value have finished; see `dynamo::collect`. As in sleepable
+//! read-copy-update (SRCU), there are two alternating counters: new operations use one while the other drains.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::SeqCst};
@@ -10,14 +10,14 @@ use std::time::Duration;
 
 const LOOK_PAUSE: Duration = Duration::from_millis(20);
 
-/// Counts operations.
+/// Tracks in-flight operations.
 #[derive(Debug, Default)]
 pub struct GracePeriod {
     turn: AtomicU64,
     open: [AtomicUsize; 2],
 }
 
-/// An operation runs until this is dropped.
+/// Keeps an operation registered as in flight until it is dropped.
 #[derive(Debug)]
 pub struct OperationGuard {
     grace_period: Arc<GracePeriod>,
@@ -25,14 +25,15 @@ pub struct OperationGuard {
 }
 
 impl GracePeriod {
-    /// Begins an operation: before the first object is read, until the last one has arrived.
+    /// Registers an operation. Call it before reading the first object, and hold the guard until the last object has been
+    /// delivered.
     #[must_use]
     pub fn enter(self: &Arc<Self>) -> OperationGuard {
         loop {
             let turn = self.turn.load(SeqCst);
             let side = side(turn);
             self.open[side].fetch_add(1, SeqCst);
-            // No task has begun to wait for the other side in between.
+            // Retry if the counters were switched in between, because a waiter may have missed this increment.
             if self.turn.load(SeqCst) == turn {
                 return OperationGuard { grace_period: self.clone(), side };
             }
@@ -40,9 +41,11 @@ impl GracePeriod {
         }
     }
 
-    /// Returns when all operations have ended that ran at the call. Those that begin later are not waited for.
+    /// Waits until all operations that are in flight at the time of the call have finished. Does not wait for operations that
+    /// start later.
     pub async fn passed(&self) {
-        // Two turns: the first drains the side that was left before the call, the second the one that was in use.
+        // Two switches are needed: the first waits for the inactive counter to drain, and the second for the counter that was
+        // active at the call.
         let until = self.turn.load(SeqCst) + 2;
         loop {
             let turn = self.turn.load(SeqCst);
@@ -50,7 +53,7 @@ impl GracePeriod {
                 return;
             }
             if self.open[side(turn + 1)].load(SeqCst) == 0 {
-                // Another waiting task may have been faster; then this changes nothing.
+                // This has no effect if another waiter has already switched the counters.
                 let _ = self.turn.compare_exchange(turn, turn + 1, SeqCst, SeqCst);
             } else {
                 tokio::time::sleep(LOOK_PAUSE).await;
@@ -61,7 +64,7 @@ impl GracePeriod {
 
 impl Clone for OperationGuard {
     fn clone(&self) -> Self {
-        // The side cannot be drained while this one is on it.
+        // The counter cannot drain in between, because `self` is still counted in it.
         self.grace_period.open[self.side].fetch_add(1, SeqCst);
         Self { grace_period: self.grace_period.clone(), side: self.side }
     }
@@ -83,7 +86,7 @@ mod tests {
     use futures::FutureExt;
 
     #[tokio::test]
-    async fn waits_for_what_was_before_and_for_nothing_else() {
+    async fn grace_period_waits_only_for_earlier_operations() {
         let grace_period: Arc<GracePeriod> = Arc::default();
         grace_period.passed().await;
         for _ in 0..5 {
@@ -102,7 +105,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-    async fn no_wait_ends_early_under_load() {
+    async fn grace_period_never_ends_early_under_load() {
         let grace_period: Arc<GracePeriod> = Arc::default();
         let tasks = (0..8).map(|_| {
             let grace_period = grace_period.clone();

@@ -1,7 +1,7 @@
-//! Hints: objects held for members that could not be reached (Dynamo §4.6).
+//! Storage for hinted handoff: objects stored on behalf of unreachable members (Dynamo §4.6).
 //!
-//! A hint is stored under the incarnation it is for, then the storage key, and holds the merged object: so there is at
-//! most one hint per member and key, and delivering it twice is harmless.
+//! A hint's key is the target's incarnation followed by the storage key, and its value is the merged object. So there is at most
+//! one hint per member and key, and delivering it twice is harmless.
 
 use super::{Objects, Prefetch, ReplicaError, split_storage_key, storage_key, token_and_key};
 use crate::config::Limits;
@@ -16,54 +16,54 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU32, AtomicU64, Ordering};
 use uuid::Uuid;
 
-/// A page of hints is read in one go, and requests wait meanwhile.
+/// Maximum size of a page of hints, which is read in a single scan.
 const PAGE_BYTES_MAX: usize = 256 << 10;
 
-/// The hints this node holds.
+/// The hints that this node stores.
 pub struct Hints {
     objects: Objects,
     held: Arc<Held>,
     bytes_max: u64,
-    /// As of the last walk over all hints; zero: there was none.
+    /// The time of the oldest hint, as of the last full scan. Zero if that scan found none.
     oldest_ms: AtomicU64,
 }
 
-/// How much is held.
+/// Counters of the stored hints.
 struct Held {
     bytes: AtomicI64,
-    /// How many, by hash slot.
+    /// Number of hints in each hash slot.
     slots: Vec<AtomicU32>,
-    /// How many, by the member they are for, where there are any.
+    /// Number of hints for each member that has any.
     targets: Mutex<BTreeMap<Uuid, i64>>,
 }
 
-/// Some of the hints for a member.
+/// One page of the hints for a member.
 #[derive(Debug)]
 pub struct HintPage {
-    /// In the order of their tokens.
+    /// The hints, in token order.
     pub hints: Vec<HeldHint>,
-    /// Where the next page begins; `None`: this is the last one.
+    /// The cursor for the next page, or `None` if this is the last page.
     pub next: Option<Bytes>,
 }
 
-/// A hint as it is held.
+/// A stored hint.
 #[derive(Clone, Debug)]
 pub struct HeldHint {
-    /// Key in the engine, to remove it by.
+    /// The hint's key in the engine, which is needed to remove it.
     pub hint_key: Bytes,
     /// Token of the object's key.
     pub token: Token,
     /// Key of the object.
     pub key: Bytes,
-    /// The object, encoded.
+    /// The encoded object.
     pub object: Bytes,
 }
 
 impl Hints {
-    /// Counts the hints that are held.
+    /// Opens the hint store, and counts the stored hints.
     ///
     /// # Errors
-    /// When the engine cannot be read.
+    /// Fails if the engine cannot be read.
     pub fn open(objects: Objects, limits: &Limits) -> Result<Self, EngineError> {
         let held = Arc::new(Held::none());
         objects.overlay.tell_of_taken_back({
@@ -77,7 +77,7 @@ impl Hints {
         Ok(Self { objects, held, bytes_max: limits.hint_bytes_max, oldest_ms: AtomicU64::new(0) })
     }
 
-    /// How many hints are held, and their bytes.
+    /// Returns the number of stored hints and their total size.
     #[must_use]
     pub fn held(&self) -> (u64, u64) {
         let count: i64 = self.held.targets.lock().values().sum();
@@ -85,29 +85,29 @@ impl Hints {
         (u64::try_from(count).unwrap_or(0), u64::try_from(bytes).unwrap_or(0))
     }
 
-    /// When the oldest write was made that is held for another node, in milliseconds since 1970; `None`: there is none, or it
-    /// has only just come.
+    /// Returns the time of the oldest hinted write, in Unix milliseconds. Returns `None` if there are no hints, or no scan has
+    /// seen them yet.
     #[must_use]
     pub fn oldest_ms(&self) -> Option<u64> {
         let oldest = Some(self.oldest_ms.load(Ordering::Relaxed));
         oldest.filter(|&oldest_ms| oldest_ms > 0 && self.held().0 > 0)
     }
 
-    /// Takes note of the oldest write that a walk over all hints has met.
+    /// Records the time of the oldest write that a full scan of the hints found.
     pub fn note_oldest(&self, oldest_ms: Option<u64>) {
         self.oldest_ms.store(oldest_ms.unwrap_or(0), Ordering::Relaxed);
     }
 
-    /// Whether a hint is held for a key of the token's hash slot.
+    /// Returns whether there is a hint for any key in the token's hash slot.
     #[must_use]
     pub fn any_near(&self, token: Token) -> bool {
         self.held.slots.get(usize::from(token.slot())).is_none_or(|held| held.load(Ordering::Acquire) > 0)
     }
 
-    /// Holds an object for a member. `None`: an equal or newer one is already held.
+    /// Stores a hint for a member. Returns `None` if an equal or newer hint is already stored.
     ///
     /// # Errors
-    /// [`ReplicaError`]; nothing was stored.
+    /// [`ReplicaError`]. Nothing is stored in that case.
     pub async fn hold(
         &self,
         target: Uuid,
@@ -145,19 +145,19 @@ impl Hints {
         self.objects.prefetch(std::iter::once_with(|| hint_key(target, token, key)))
     }
 
-    /// The object held for a member, encoded.
+    /// Returns the encoded object of a key's hint for a member.
     ///
     /// # Errors
-    /// When the engine cannot be read.
+    /// Fails if the engine cannot be read.
     pub fn read(&self, target: Uuid, token: Token, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         Ok(self.objects.read(&hint_key(target, token, key))?.map(|known| known.value))
     }
 
-    /// Removes hints that were delivered, except where a newer one has taken the place of one: all of them in a commit or
-    /// two, for clients wait for each.
+    /// Removes delivered hints, except those that have been updated since. All removals are queued before any is awaited, so that
+    /// they take only one or two commits: every extra commit delays clients.
     ///
     /// # Errors
-    /// When storage fails. Some may still be there then, and are delivered again.
+    /// Fails if storage fails. Some hints may then remain, and are delivered again.
     pub async fn delivered(&self, hints: &[HeldHint]) -> Result<(), ReplicaError> {
         let mut removals = Vec::with_capacity(hints.len());
         for hint in hints {
@@ -177,16 +177,16 @@ impl Hints {
         Ok(())
     }
 
-    /// Members that hints are held for.
+    /// Returns the members for which hints are stored.
     #[must_use]
     pub fn targets(&self) -> BTreeSet<Uuid> {
         self.held.targets.lock().keys().copied().collect()
     }
 
-    /// Some of the hints for a member, from a [place](HintPage::next) on.
+    /// Returns one page of the hints for a member, starting after a [cursor](HintPage::next).
     ///
     /// # Errors
-    /// When the engine cannot be read.
+    /// Fails if the engine cannot be read.
     pub async fn page(
         &self,
         target: Uuid,
@@ -210,11 +210,11 @@ impl Held {
         }
     }
 
-    /// So many more hints under a key, and their bytes. Damaged keys are of no hint.
+    /// Adds `count` hints and `bytes` bytes to the counters for a hint key. Ignores corrupt keys.
     fn adjust(&self, hint_key: &[u8], count: i32, bytes: i64) {
         let Some((target, token)) = target_and_token(hint_key) else { return };
         if let Some(held) = self.slots.get(usize::from(token.slot())) {
-            // Wraps around as it should when the change is negative.
+            // A negative `count` wraps around, which subtracts it.
             held.fetch_add(count.cast_unsigned(), Ordering::AcqRel);
         }
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
@@ -228,10 +228,10 @@ impl Held {
         }
     }
 
-    /// A commit has failed: what was counted for a key gives way to what is there. A count that stayed wrong would
-    /// keep a leaving node from ever proving that it owes nothing.
+    /// Corrects a key's counters after a failed commit, to match the engine's contents. A wrong count would prevent a departing
+    /// node from ever proving that it has delivered all its hints.
     fn correct(&self, engine: &dyn Engine, key: &Bytes, counted: Option<&Bytes>) {
-        // An engine that cannot be read is reopened, and everything is counted then.
+        // If the engine cannot be read, it will be reopened, and all hints are recounted then.
         let Ok(actual) = engine.get(Space::Hints, key) else { return };
         let number = |value: Option<&Bytes>| i32::from(value.is_some());
         let size = |value: Option<&Bytes>| value.map_or(0, |value| signed(key.len() + value.len()));

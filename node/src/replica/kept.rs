@@ -1,10 +1,11 @@
-//! The encoding of counters and sums: the body of a [checkpoint](super::checkpoint), and what earlier releases keep across a clean stop.
+//! Encodes the counters and anti-entropy checksums. This is the body of a [checkpoint](super::checkpoint), and the format that
+//! earlier releases save at a clean shutdown.
 
 use super::{Counters, Leaves};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 const VERSION: u8 = 3;
-/// The one before: databases are not told apart.
+/// The previous format, which has no per-database counters.
 const VERSION_BEFORE: u8 = 2;
 
 pub(super) fn encode(counters: &Counters, leaves: &Leaves) -> Bytes {
@@ -52,9 +53,9 @@ mod tests {
         (counters, leaves)
     }
 
-    /// Without a count for each database.
+    /// The previous format has no per-database counters.
     #[test]
-    fn what_an_earlier_version_has_kept_is_taken_if_no_key_is_elsewhere() {
+    fn previous_format_is_accepted_only_if_all_keys_are_in_database_0() {
         let (counters, leaves) = counted();
         let earlier = |counters: &Counters| {
             let encoded = encode(counters, &leaves);
@@ -79,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_counted_comes_back_and_what_was_damaged_does_not() {
+    fn counters_round_trip_and_corrupt_encodings_are_rejected() {
         let (counters, leaves) = counted();
         let encoded = encode(&counters, &leaves);
         let (again, sums) = decode(encoded.clone()).unwrap();

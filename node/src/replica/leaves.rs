@@ -1,25 +1,26 @@
-//! Sums of the hashes of what is here, leaf by leaf, kept as it changes: what anti-entropy compares.
+//! The checksums that anti-entropy compares. Each *leaf* is a token range, and its checksum is the sum of the hashes of its
+//! objects, updated incrementally with each write.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use dynamo::reconcile::{LEAVES, item_hash, leaf};
 use dynamo::token::Token;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The sums, durable or not: they are those of the newest objects. Half a mebibyte.
+/// The checksums of all leaves (512 KiB). They include pending writes that are not durable yet.
 #[derive(Debug)]
 pub struct Leaves {
     sums: Vec<AtomicU64>,
 }
 
 impl Default for Leaves {
-    /// Nothing is here.
+    /// Returns the checksums of an empty store.
     fn default() -> Self {
         Self { sums: (0..LEAVES).map(|_| AtomicU64::new(0)).collect() }
     }
 }
 
 impl Leaves {
-    /// An item has changed. Called under the lock of its key, so that no state of it is left out or counted twice.
+    /// Updates the checksum for a changed object. Call it under the key's lock, so that no version is skipped or counted twice.
     pub fn replace(&self, storage_key: &[u8], before: Option<&Bytes>, after: Option<&Bytes>) {
         let Some(token) = storage_key.first_chunk::<8>() else { return };
         let hash = |object: Option<&Bytes>| object.map_or(0, |object| item_hash(storage_key, object));
@@ -28,22 +29,22 @@ impl Leaves {
 
     /// Adds a difference of [`item_hash`]es to a leaf.
     pub(super) fn add(&self, leaf: usize, difference: u64) {
-        // Relaxed: no other memory depends on a sum.
+        // Relaxed ordering suffices, because no other memory access depends on a checksum.
         self.sums[leaf].fetch_add(difference, Ordering::Relaxed);
     }
 
-    /// Writes all sums down.
+    /// Encodes all checksums.
     pub(super) fn encode(&self, bytes: &mut BytesMut) {
         self.sums(0..LEAVES).for_each(|sum| bytes.put_u64_le(sum));
     }
 
-    /// Reads what [`encode`](Leaves::encode) has written; `None`: it ends too early.
+    /// Decodes the output of [`encode`](Leaves::encode). Returns `None` if the input is truncated.
     pub(super) fn decode(bytes: &mut Bytes) -> Option<Self> {
         let sums = (0..LEAVES).map(|_| bytes.try_get_u64_le().ok().map(AtomicU64::new));
         Some(Self { sums: sums.collect::<Option<_>>()? })
     }
 
-    /// Sums of a run of leaves.
+    /// Returns the checksums of a range of leaves.
     pub fn sums(&self, leaves: std::ops::Range<usize>) -> impl Iterator<Item = u64> {
         self.sums[leaves].iter().map(|sum| sum.load(Ordering::Relaxed))
     }

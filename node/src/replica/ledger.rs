@@ -1,9 +1,9 @@
-//! Accounts for every change of an object: in the counters, in the sums of anti-entropy, and in the change log, from which
+//! Accounts for every change of an object: in the counters, in the anti-entropy checksums, and in the change log, from which
 //! [`checkpoint`](super::checkpoint) restores both after a crash.
 //!
 //! ```text
 //! entry = leaf:u16  hash:u64  bytes:i32  live:i8  elsewhere:i8  items:i8  dead:i8  flags:u8  [due_ms:u64]      little endian
-//!         flags bits 0 to 5: the database; bit 6: due_ms is there; bit 7: a flush hides the object
+//!         flags bits 0 to 5: the database; bit 6: due_ms is present; bit 7: a flush hides the object
 //! ```
 
 use super::counters::Delta;
@@ -19,7 +19,7 @@ const DATABASE: u8 = 0x3f;
 const HAS_DUE: u8 = 0x40;
 const IS_HIDDEN: u8 = 0x80;
 
-/// What is derived from the objects of a node.
+/// The state that is derived from a node's objects.
 #[derive(Clone)]
 pub(super) struct Ledger {
     pub(super) counters: Arc<Counters>,
@@ -28,7 +28,7 @@ pub(super) struct Ledger {
 }
 
 impl Ledger {
-    /// Accounts for a change, and appends its entry to a log record. To be called under the lock of the key.
+    /// Accounts for a change, and appends its entry to a log record. Call it under the key's lock.
     pub(super) fn record(
         &self,
         storage_key: &[u8],
@@ -42,7 +42,8 @@ impl Ledger {
         let hash = new_hash.wrapping_sub(old_hash);
         self.leaves.add(leaf(token), hash);
         let mut delta = self.counters.replace(token, old, new);
-        // The collection of a page may be gone, which the collector remembers only in memory.
+        // The page may be an orphan of a deleted collection. The garbage collector tracks that only in memory, so the log must
+        // schedule a scan.
         if after.is_some() && is_page(key) {
             delta.due_ms = Some(0);
         }
@@ -58,8 +59,8 @@ impl Ledger {
     }
 }
 
-/// Applies the entries of a log record, and resets `cleared_until` for the databases in which a flush hides one of their objects. `None`:
-/// the record is truncated.
+/// Applies the entries of a log record. If a flush hides an entry's object, resets `cleared_until` for that database. Returns
+/// `None` if the record is truncated.
 pub(super) fn replay(
     mut record: &[u8],
     counters: &Counters,

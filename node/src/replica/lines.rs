@@ -1,4 +1,5 @@
-//! Clients that wait in line for something to take from keys that this node holds, and those of its own that are called.
+//! Wait queues for blocking commands such as `BLPOP`. A node maintains the queues for the keys that it replicates, and wakes its
+//! own clients when their turn comes.
 
 use annulus_redis::store::Awaited;
 use bytes::Bytes;
@@ -12,49 +13,50 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, timeout_at};
 use uuid::Uuid;
 
-/// How long a program over several slots has one to itself.
+/// How long a cross-slot program may have exclusive use of a hash slot.
 const PROGRAM_TURN_MS: u64 = 2000;
 
-/// A client that waits: at which node, and its number there.
+/// Identifies a blocked client: the node that it is connected to, and its number on that node.
 pub type Client = (Uuid, u64);
-/// Where it stands in line: since when it waits, in milliseconds since 1970, and who it is.
+/// A client's position in a wait queue: the time at which it blocked, in Unix milliseconds, and its identity.
 pub type Standing = (u64, Client);
 
-/// All lines of a node.
+/// All wait queues of a node.
 #[derive(Default)]
 pub struct Lines {
     lines: Mutex<BTreeMap<Awaited, Line<Client>>>,
-    /// Whether there is any. Keys are changed all the time, and hardly ever does anyone wait.
+    /// Whether any queue exists. Lets writes skip the locks, since writes are frequent and blocked clients are rare.
     is_any: AtomicBool,
-    /// Those in which there may be something for the first client.
+    /// The queues whose key may now have an item for the first client.
     changed: Mutex<BTreeSet<Awaited>>,
     more: Notify,
-    /// When to check for clients that have disappeared or have not used their turn. Activity never postpones it. `None`: there is no queue.
+    /// When to next check for clients that have disappeared or missed their turn. Activity never postpones it. `None` if there
+    /// are no queues.
     sweep_at: Mutex<Option<Instant>>,
-    /// A client that was called has come, or does not wait any more.
+    /// Notified when a woken client submits its request or leaves its queues.
     come: Notify,
-    /// Clients of this node that wait, by number.
+    /// The wakeup channels of this node's blocked clients, by client number.
     called: Mutex<BTreeMap<u64, oneshot::Sender<()>>>,
 }
 
 impl Lines {
-    /// A client waits for one of these from now on, or goes on waiting.
+    /// Adds a client to the queues for `awaited`, or renews its entries.
     pub fn enter(&self, awaited: &[Awaited], since_ms: u64, client: Client, now_ms: u64) {
         let mut lines = self.lines.lock();
         for awaited in awaited {
             let new = || if awaited.is_turn() { Line::with_turns_of(PROGRAM_TURN_MS) } else { Line::default() };
-            // A slice would retain the whole buffer of the request.
+            // Copy the bytes, because a slice would retain the whole request buffer.
             let (key, what) = (Bytes::copy_from_slice(&awaited.key), Bytes::copy_from_slice(&awaited.what));
             lines.entry(Awaited { key, what }).or_insert_with(new).enter(since_ms, client, now_ms);
         }
         self.is_any.store(!lines.is_empty(), Ordering::SeqCst);
         drop(lines);
         self.sweep_within(LASTS_MS);
-        // Something may have come before the client did.
+        // An item may have arrived before the client was queued.
         self.changed(awaited.iter().map(|awaited| &awaited.key));
     }
 
-    /// Removes a client from its queues, and the queues that are then empty.
+    /// Removes a client from its queues, and removes any queue that becomes empty.
     pub fn leave(&self, awaited: &[Awaited], since_ms: u64, client: Client) {
         let mut lines = self.lines.lock();
         for awaited in awaited {
@@ -70,7 +72,7 @@ impl Lines {
         self.changed(awaited.iter().map(|awaited| &awaited.key));
     }
 
-    /// Keys hold something else than before.
+    /// Marks the queues of these keys for a check, because their values have changed.
     pub fn changed<'a>(&self, keys: impl IntoIterator<Item = &'a Bytes>) {
         if !self.is_any.load(Ordering::SeqCst) {
             return;
@@ -89,7 +91,7 @@ impl Lines {
         }
     }
 
-    /// Waits until a client may have to be woken, and returns the queues concerned.
+    /// Waits until a client may need to be woken, and returns the affected queues.
     pub async fn next(&self, now_ms: impl Fn() -> u64) -> Vec<Awaited> {
         loop {
             let mut due = std::mem::take(&mut *self.changed.lock());
@@ -126,7 +128,7 @@ impl Lines {
         due
     }
 
-    /// Returns the clients to wake now that a key has `things` items. `held`: hash of its value.
+    /// Returns the clients to wake now that a key has `things` items. `held` is the hash of the key's value.
     pub fn call(&self, awaited: &Awaited, things: usize, held: u64, now_ms: u64) -> Vec<Client> {
         let called =
             self.lines.lock().get_mut(awaited).map_or_else(Vec::new, |line| line.call(things, held, now_ms));
@@ -136,7 +138,8 @@ impl Lines {
         called
     }
 
-    /// Returns once those have come who were called before a client that comes to take something from some keys, or have had their time.
+    /// Delays a woken client's request until all woken clients ahead of it in the queues of `keys` have submitted theirs or timed
+    /// out. This preserves FIFO order.
     pub async fn let_others_go_first(
         &self,
         keys: &[Bytes],
@@ -157,7 +160,7 @@ impl Lines {
         let _ = tokio::time::timeout(Duration::from_millis(TURN_MS), come).await;
     }
 
-    /// The client's request is in the queue of the hash slot.
+    /// Records that a woken client's request has entered the transaction queue of the hash slot.
     pub fn come(&self, keys: &[Bytes], (since_ms, client): Standing) {
         self.of_keys(keys, |line| line.come(since_ms, client));
         self.come.notify_waiters();
@@ -173,24 +176,24 @@ impl Lines {
         found
     }
 
-    /// Whether a client has the turn that is awaited.
+    /// Returns whether a client currently has the turn in this queue.
     pub fn is_taken(&self, awaited: &Awaited, now_ms: u64) -> bool {
         self.lines.lock().get(awaited).is_some_and(|line| line.is_taken(now_ms))
     }
 
-    /// Tells when a client of this node is called.
+    /// Registers a local blocked client, and returns the channel on which it is woken.
     pub fn listen(&self, number: u64) -> oneshot::Receiver<()> {
         let (called, told) = oneshot::channel();
         self.called.lock().insert(number, called);
         told
     }
 
-    /// A client of this node listens no more.
+    /// Unregisters a local blocked client.
     pub fn forget(&self, number: u64) {
         self.called.lock().remove(&number);
     }
 
-    /// Calls a client of this node. Who is not there any more is not missed.
+    /// Wakes a local blocked client. Does nothing if the client has left.
     pub fn tell(&self, number: u64) {
         if let Some(client) = self.called.lock().remove(&number) {
             let _ = client.send(());
@@ -211,8 +214,8 @@ mod tests {
         (Uuid::nil(), number)
     }
 
-    /// Runs the queues as a node does while the key `busy` changes every 50 ms. Only the key `full` has an item. Returns the clients that were
-    /// woken.
+    /// Runs the queues as a node does, while the key `busy` changes every 50 ms. Only the key `full` has an item. Returns the
+    /// clients that were woken.
     async fn run_while_busy(lines: &Lines, duration_ms: u64) -> Vec<Client> {
         let (start, mut woken) = (Instant::now(), Vec::new());
         let now_ms = || u64::try_from(start.elapsed().as_millis()).unwrap();

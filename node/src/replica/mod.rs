@@ -1,11 +1,11 @@
-//! What this node holds: objects of the partitions that list it, and hints for other members.
+//! This node's local data: the objects of the partitions that it replicates, and hints for other members.
 //!
-//! Every change of an object goes through [`Replica::merge`] (another replica's state), [`Replica::coordinate`] (a
-//! client's write, which gets a dot here) or [`Replica::answer`] (transactions). All check under the lock of the key that the
-//! request's epoch is the partition's, then `objects` queues the change for the committer, which syncs it.
+//! Every write of an object goes through [`Replica::merge`] (another replica's state), [`Replica::coordinate`] (a client's write,
+//! which is assigned its dot here) or [`Replica::answer`] (transactions). Each checks under the key's lock that the request's
+//! epoch matches the partition's. Then `objects` queues the change for the committer, which syncs it.
 //!
-//! A change can be read before it is durable, and is taken back if its commit fails. So code that must not build on such a change notes
-//! [`Replica::failed_commits`] before it reads, and begins anew if that number has grown afterwards.
+//! A change is readable before it is durable, and is rolled back if its commit fails. Code that must not depend on such a change
+//! saves [`Replica::failed_commits`] before it reads, and retries if that number has increased afterwards.
 
 mod actors;
 mod ahead;
@@ -77,13 +77,13 @@ use storage_key::with_storage_key;
 use transaction::Records;
 use unreplicated::Unreplicated;
 
-/// Reads the wall clock: the time since 1970.
+/// A function that returns the wall-clock time since the Unix epoch.
 pub type WallClock = Arc<dyn Fn() -> Duration + Send + Sync>;
 
-/// By how much the lifetime of a plain write exceeds the timeout of a request.
+/// The lifetime of a plain write is the request timeout plus this margin.
 const WRITE_LIFETIME_MARGIN: Duration = Duration::from_secs(1);
 
-/// Where nothing is known of the key, the place does not matter: the dot is of a new birth.
+/// A placeholder token for writes without local state. Its value does not matter, because such a write always gets a new actor.
 const ANYWHERE: Token = Token(0);
 
 /// The replica store of a node.
@@ -91,13 +91,13 @@ pub struct Replica {
     objects: Objects,
     /// Hints for other members.
     pub hints: Hints,
-    /// Clients that wait for something to take.
+    /// Wait queues of blocked clients.
     pub lines: Lines,
-    /// Keys that change.
+    /// Recently changed keys, for the invalidation of client-side caches.
     pub changes: Changes,
-    /// Leases by which this node, or others, read keys without a quorum.
+    /// The read leases that this node holds or has granted. They allow reads without a quorum.
     pub read_leases: ReadLeases,
-    /// Pauses of the transactions over several slots, for backups.
+    /// Pauses of cross-slot transactions, for backups.
     pub pauses: Pauses,
     unreplicated: Unreplicated,
     records: Records,
@@ -121,36 +121,36 @@ pub struct Replica {
     removed_notes: RemovedNotes,
 }
 
-/// Why an object was not changed or read here.
+/// An error from reading or writing a local object.
 #[derive(Debug, thiserror::Error)]
 pub enum ReplicaError {
-    /// The lists of the key are others in the ring that is here than the sender means. Nothing was done.
+    /// The sender's ring is stale: the key's preference lists have changed in this node's ring. Nothing was done.
     #[error("the lists of the key's partition changed in a newer ring")]
     RingChanged,
-    /// The sender means a ring that is not installed here yet. Nothing was done.
+    /// The sender's ring is newer than this node's. Nothing was done.
     #[error("the sender's ring is newer than this node's")]
     Behind,
-    /// The key would have more siblings than allowed. Nothing was stored.
+    /// The write would exceed the key's sibling limit. Nothing was stored.
     #[error("the key has {siblings} concurrent values, the most allowed")]
     TooManySiblings {
-        /// How many it has.
+        /// The current number of siblings.
         siblings: usize,
     },
-    /// A transaction that writes the key is under way, and it is not known here what became of it.
+    /// A transaction that writes the key is in flight, and this node does not know its outcome.
     #[error(
         "a transaction that writes the key is not decided; it will be when a majority of the holders can be reached"
     )]
     Undecided,
-    /// The timestamp of the write is refused; one just after this would be accepted. Nothing was stored.
+    /// The write's timestamp was rejected. A timestamp just after the enclosed one would be accepted. Nothing was stored.
     #[error("the write is overdue")]
     Overdue(Hlc),
-    /// Transactions have written the key, so another one has to write it. Nothing was stored.
+    /// A transaction has written the key, so this write must be executed as a transaction too. Nothing was stored.
     #[error("the key is written by transactions")]
     OfTransactions,
-    /// The node holds as many bytes of hints as it may. Nothing was stored.
+    /// The node has reached its size limit for hints. Nothing was stored.
     #[error("{bytes} bytes of hints are held; the limit is {bytes_max}")]
     HintsFull {
-        /// Held now.
+        /// The current size of all hints.
         bytes: u64,
         /// The limit.
         bytes_max: u64,
@@ -161,42 +161,43 @@ pub enum ReplicaError {
     /// The engine cannot be read. Nothing was stored.
     #[error(transparent)]
     Engine(#[from] EngineError),
-    /// The write was refused or has failed.
+    /// Local storage rejected the write, or failed to commit it.
     #[error(transparent)]
     Storage(#[from] StorageError),
 }
 
-/// Parts that a replica store is put together from.
+/// The components of a replica store.
 pub struct ReplicaParts {
-    /// Where objects are kept.
+    /// The storage engine.
     pub engine: Arc<dyn Engine>,
-    /// The queue in front of it.
+    /// The engine's commit queue.
     pub committer: Committer,
-    /// Pending objects; the committer's callback must clear them.
+    /// The pending writes. The committer's callback must call `Overlays::committed` to clear them.
     pub overlays: Overlays,
     /// The installed ring.
     pub ring: Arc<RingState>,
-    /// Where actors get their births.
+    /// The allocator for new actor IDs.
     pub actor_ids: ActorIds,
     /// Wall clock.
     pub wall: WallClock,
 }
 
-/// Overlays of the keyspaces that change under locks.
+/// The overlays of pending writes, for the keyspaces that are updated under per-key locks.
 #[derive(Clone)]
 pub struct Overlays {
     /// Pending objects.
     pub data: Arc<Overlay>,
     /// Pending hints.
     pub hints: Arc<Overlay>,
-    /// Pending records of transactions.
+    /// Pending transaction records.
     pub slots: Arc<Overlay>,
 }
 
 impl Overlays {
-    /// The committer's callback: a batch has been applied, or has failed.
+    /// The committer's callback. Clears the pending writes of a batch that was committed (`stored`) or has failed.
     pub fn committed(&self, changes: &[Change], stored: bool) {
-        // First the records of transactions: a slot is known to be undecided before what was decided there is gone from the data.
+        // Transaction records come first, so that a rollback marks a slot as undecided before the decided writes disappear from
+        // the data.
         for overlay in [&self.slots, &self.data, &self.hints] {
             overlay.committed(changes, stored);
         }
@@ -204,10 +205,10 @@ impl Overlays {
 }
 
 impl Replica {
-    /// Puts a replica store together and restores its counts from their checkpoint. Without one, it reads all objects.
+    /// Assembles a replica store and restores its counters from the checkpoint. Without a checkpoint, it scans all objects.
     ///
     /// # Errors
-    /// When the engine cannot be read.
+    /// Fails if the engine cannot be read.
     pub fn open(parts: ReplicaParts, limits: &Limits) -> Result<Self, EngineError> {
         let ReplicaParts { engine, committer, overlays, ring, actor_ids, wall } = parts;
         let reader = Reader::new(engine.clone(), limits.object_cache_bytes_max)?;
@@ -252,7 +253,8 @@ impl Replica {
         Ok(replica)
     }
 
-    /// Begins what all members know how to read. Returns whether that is new.
+    /// Enables version vector pruning and monotonic actor IDs once the ring's data level allows them. Returns whether this call
+    /// enabled them.
     fn follow_level(&self) -> Result<bool, EngineError> {
         if self.level() < LEVEL_NOTES {
             return Ok(false);
@@ -261,25 +263,26 @@ impl Replica {
         self.actors.grow(self.now_ms())
     }
 
-    /// The engine. Its reads block: see [`Replica::reader`].
+    /// Returns the engine. Its reads block: see [`Replica::reader`].
     #[must_use]
     pub fn engine(&self) -> &Arc<dyn Engine> {
         self.reader().engine()
     }
 
-    /// The queue in front of the engine.
+    /// Returns the engine's commit queue.
     #[must_use]
     pub fn committer(&self) -> &Committer {
         &self.objects.committer
     }
 
-    /// Counts of what is here.
+    /// Returns the counters of local keys and bytes.
     #[must_use]
     pub fn counters(&self) -> &Counters {
         &self.counters
     }
 
-    /// A bit for each hash slot: whether there may be keys here that clients can read, as far as they were acknowledged by now.
+    /// Returns a bitmap of the hash slots that may have live keys on this node. It accounts for all writes that the node has
+    /// acknowledged so far.
     #[must_use]
     pub fn occupied_slots(&self) -> Bytes {
         let mut bits = vec![0_u8; usize::from(SLOTS) / 8];
@@ -290,76 +293,77 @@ impl Replica {
         bits.into()
     }
 
-    /// Sums of what is here, for anti-entropy.
+    /// Returns the anti-entropy checksums of the local objects.
     #[must_use]
     pub fn leaves(&self) -> &Leaves {
         &self.leaves
     }
 
-    /// Sum of the hashes of all that is here of a hash slot.
+    /// Returns the checksum of a hash slot: the sum of the hashes of its local objects.
     #[must_use]
     pub fn slot_sum(&self, slot: u16) -> u64 {
         let (first, last) = slot_tokens(slot);
         self.leaves.sums(leaf(Token(first))..leaf(Token(last)) + 1).fold(0, u64::wrapping_add)
     }
 
-    /// Whether that is the same at another node, and no batch is undecided here that it may not have.
+    /// Returns whether a hash slot's checksum equals another node's `sum`, and the slot has no undecided batch here, which the
+    /// other node might lack.
     #[must_use]
     pub fn is_same(&self, slot: u16, sum: u64) -> bool {
         let is_undecided = self.records.may_be_undecided(slot) && !fault_injection::is("undecided-ignored");
         !is_undecided && self.slot_sum(slot) == sum
     }
 
-    /// Writes refused because their keys had too many siblings, since the node started.
+    /// Returns the number of writes rejected for too many siblings since the node started.
     #[must_use]
     pub fn siblings_refused(&self) -> u64 {
         self.siblings_refused.load(Relaxed)
     }
 
-    /// Commits that have failed.
+    /// Returns the number of failed commits.
     #[must_use]
     pub fn failed_commits(&self) -> u64 {
         self.committer().failed_batches()
     }
 
-    /// The same, once all that has failed is taken back. If more have failed after something was read, an answered transaction may be
-    /// missing in it.
+    /// Waits until all failed commits have been rolled back, and returns their number. If `failed_commits` is higher after a
+    /// subsequent read, that read may have missed an acknowledged transaction.
     pub async fn after_failures(&self) -> u64 {
         self.committer().after_failures().await
     }
 
-    /// Marks an operation that copies objects as running, until the guard is dropped.
+    /// Registers an in-flight operation that copies objects, until the guard is dropped.
     #[must_use]
     pub fn begin_operation(&self) -> OperationGuard {
         self.grace_period.enter()
     }
 
-    /// What is under way here.
+    /// Returns the tracker of in-flight operations.
     #[must_use]
     pub fn grace_period(&self) -> &GracePeriod {
         &self.grace_period
     }
 
-    /// The wall clock.
+    /// Returns the wall-clock time in Unix milliseconds.
     #[must_use]
     pub fn now_ms(&self) -> u64 {
         millis((self.wall)())
     }
 
-    /// The object of a key, encoded, if the sender means the same lists: those in force
-    /// [since](dynamo::ring::RingView::placement_epoch) that epoch. To be called once
-    /// [no transaction writes it](Replica::wait_until_readable).
+    /// Returns a key's encoded object, provided that the sender's [placement epoch](dynamo::ring::RingView::placement_epoch)
+    /// matches this node's, so that both use the same preference lists. First [wait for any undecided
+    /// transaction](Replica::wait_until_readable) on the key.
     ///
     /// # Errors
-    /// [`ReplicaError::RingChanged`], [`ReplicaError::Behind`], or the engine's.
+    /// [`ReplicaError::RingChanged`], [`ReplicaError::Behind`], or an engine error.
     pub fn read(&self, token: Token, key: &[u8], placement_epoch: u64) -> Result<Option<Bytes>, ReplicaError> {
         Ok(self.read_hashed(token, key, placement_epoch)?.map(|known| known.value))
     }
 
-    /// The same with its hash.
+    /// Like `read`, but also returns the object's hash.
     ///
     /// # Errors
-    /// Those of [`Replica::read`].
+    /// See [`Replica::read`].
     pub fn read_hashed(
         &self,
         token: Token,
@@ -370,27 +374,28 @@ impl Replica {
         Ok(with_storage_key(token, key, |key| self.objects.read(key))?)
     }
 
-    /// The hash alone.
+    /// Like `read`, but returns only the object's hash.
     ///
     /// # Errors
-    /// Those of [`Replica::read`].
+    /// See [`Replica::read`].
     pub fn read_hash(&self, token: Token, key: &[u8], placement_epoch: u64) -> Result<Option<u64>, ReplicaError> {
         self.admit(token, placement_epoch)?;
         Ok(with_storage_key(token, key, |key| self.objects.hash(key))?)
     }
 
-    /// What is under a key in the engine or about to be, whether the ring lists this node for it or not.
+    /// Returns the newest object under a storage key, including a pending write. Does not check whether this node is a replica of
+    /// the key.
     ///
     /// # Errors
-    /// When the engine cannot be read.
+    /// Fails if the engine cannot be read.
     pub fn stored(&self, storage_key: &Bytes) -> Result<Option<Bytes>, EngineError> {
         Ok(self.objects.read(storage_key)?.map(|known| known.value))
     }
 
-    /// Returns when every change let in by the ring before is in the commit queue; see [`RingState::install`].
+    /// Blocks until every change that was admitted under the previous ring is in the commit queue. See [`RingState::install`].
     pub fn fence_writers(&self) {
         match self.follow_level() {
-            // Objects that have not been written of late may note much, too.
+            // Objects that have not been written recently may have oversized version vectors too.
             Ok(true) => self.counters.look_everywhere(),
             Ok(false) => {}
             Err(error) => tracing::warn!(%error, "cannot reserve actor identifiers that grow"),
@@ -399,7 +404,7 @@ impl Replica {
         self.objects.overlay.pass_through();
     }
 
-    /// What may be written.
+    /// Returns the ring's data level, which determines the formats that may be written.
     fn level(&self) -> u32 {
         self.ring.look(|installed| installed.view.ring().level).unwrap_or(LEVEL_FIRST)
     }
@@ -408,8 +413,8 @@ impl Replica {
         self.ring.look(|installed| admit(installed, token, placement_epoch)).unwrap_or(Err(ReplicaError::Behind))
     }
 
-    /// The clock as it is now, for what a transaction writes. It stands still while that reads, so that what it has read and what it makes of
-    /// that are gone together should their database be flushed meanwhile.
+    /// Returns a stopped copy of the clock, for timestamping a transaction's writes. It does not advance while the transaction
+    /// reads, so that a concurrent flush of the database hides both the values that were read and the results computed from them.
     #[must_use]
     pub fn stopped_clock(&self) -> Clock {
         let mut clock = Clock::default();
@@ -417,14 +422,14 @@ impl Replica {
         clock
     }
 
-    /// The time by the clock that gives timestamps.
+    /// Returns the current time of the hybrid logical clock.
     #[must_use]
     pub fn now(&self) -> Hlc {
         let now_ms = self.now_ms();
         self.clock.lock().now(now_ms)
     }
 
-    /// Takes note of another node's timestamp, so that those given here are later.
+    /// Advances the hybrid logical clock past another node's timestamp, so that later local timestamps are higher.
     pub fn observe(&self, timestamp: Hlc) {
         let wall = if fault_injection::is("clock-jump-accepted") { timestamp.millis() } else { self.now_ms() };
         self.clock.lock().observe(timestamp, wall);
@@ -442,7 +447,7 @@ fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Whether the sender means the lists of the ring in force, whichever ring is the newer.
+/// Checks that the sender's placement epoch for the token equals this node's. The rings themselves may have different epochs.
 fn admit(installed: &Installed, token: Token, placement_epoch: u64) -> Result<(), ReplicaError> {
     match placement_epoch.cmp(&installed.view.placement_epoch(token)) {
         Ordering::Greater => Err(ReplicaError::Behind),

@@ -1,4 +1,5 @@
-//! Notes of writes of which nothing is left, as members have [found](crate::tombstones) together: they go here.
+//! Prunes version vectors. Removes the entries (*notes*) that the members have jointly [determined](crate::tombstones) to be
+//! obsolete, because nothing remains of their writes.
 
 use super::{Replica, ReplicaError, token_and_key};
 use crate::storage::Submitted;
@@ -10,16 +11,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long notes that come back are removed again. What was under way when they were removed has arrived by then.
+/// How long pruned entries are removed again if they reappear. By then, all messages that were in flight during the pruning have
+/// arrived.
 const AGAIN_FOR: Duration = Duration::from_secs(10);
-/// Most keys for which that is done.
+/// Maximum number of keys for which pruned entries are remembered.
 const KEYS_MAX: usize = 10_000;
 
-/// Notes that were removed of late. What was under way meanwhile brings them back, and to a key that is written all the time something
-/// always is.
+/// Recently pruned version vector entries. Without this, in-flight writes would restore them, and a frequently written key always
+/// has writes in flight.
 #[derive(Default)]
 pub(super) struct RemovedNotes {
-    /// Whether there may be any.
+    /// Whether `by_key` may have entries.
     any: AtomicBool,
     by_key: Mutex<HashMap<Bytes, Removed>>,
 }
@@ -28,7 +30,7 @@ pub(super) struct RemovedNotes {
 struct Removed {
     at: Instant,
     notes: Context,
-    /// The incarnations that hold the key, in the low bits of their UUIDs.
+    /// The incarnations of the key's replicas, as the low 64 bits of their UUIDs.
     holders: Vec<u64>,
 }
 
@@ -43,7 +45,7 @@ impl Removed {
 }
 
 impl RemovedNotes {
-    /// What to store for an object that was merged.
+    /// Returns a merged object without the entries that were recently pruned from its key.
     pub(super) fn remove(&self, key: &[u8], merged: Object) -> Object {
         if !self.any.load(Ordering::Relaxed) {
             return merged;
@@ -63,7 +65,7 @@ impl RemovedNotes {
         self.any.store(true, Ordering::Relaxed);
     }
 
-    /// Forgets those that are not recent any more.
+    /// Forgets the entries that were pruned more than `AGAIN_FOR` ago.
     pub(super) fn forget(&self) {
         if self.any.load(Ordering::Relaxed) {
             let mut by_key = self.by_key.lock();
@@ -74,15 +76,16 @@ impl RemovedNotes {
 }
 
 impl Replica {
-    /// Forgets which notes were removed longer ago than they are removed again.
+    /// Forgets pruned version vector entries that are too old to be restored by in-flight writes.
     pub fn forget_removed_notes(&self) {
         self.removed_notes.forget();
     }
 
-    /// Removes notes of an object under the ring of `epoch`. `holders`: the incarnations that hold it, in the low bits of their UUIDs.
+    /// Prunes `notes` from an object's version vector, if the ring is still at `epoch`. `holders` are the incarnations of the
+    /// key's replicas, as the low 64 bits of their UUIDs.
     ///
     /// # Errors
-    /// When the engine cannot be read, or the object; nothing was removed.
+    /// Fails if the engine cannot be read or the object cannot be decoded. Nothing is removed in that case.
     pub async fn remove_notes(
         &self,
         storage_key: &Bytes,
@@ -94,7 +97,7 @@ impl Replica {
         let Some((_, key)) = token_and_key(storage_key) else { return Ok(None) };
         let removed = Removed { at: Instant::now(), notes, holders };
         let decide = |current: Option<Bytes>| {
-            // Under the lock: by a newer ring, others may hold it.
+            // Check the epoch under the key's lock, because a newer ring may assign the key to other replicas.
             let Some(current) = current.filter(|_| self.ring.epoch() == epoch) else { return Ok((None, ())) };
             let before = Object::decode(current)?;
             let after = removed.remove(&before);

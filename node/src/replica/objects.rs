@@ -1,12 +1,12 @@
-//! Objects of one keyspace with atomic read-modify-write per key. No lock is held across I/O but while a change reads an object that is not
-//! cached, which callers avoid by a [prefetch](Objects::prefetch).
+//! The objects of one keyspace, with atomic read-modify-write per key. The only I/O under a lock is a write's read of an uncached
+//! object, which callers avoid with a [prefetch](Objects::prefetch).
 //!
-//! A change is computed under the lock of its key's shard, put into an overlay of pending objects, and queued for the
-//! committer before the lock is let go: so the queue's order is the order of the changes, and the next change of the key
-//! starts from the pending object. The overlay entry goes when the commit has been applied to the engine.
+//! A change is computed, added to an overlay of pending writes, and queued for the committer, all under the lock of its key's
+//! shard. The commit order therefore matches the order of the changes, and the next change of the key builds on the pending
+//! value. The overlay entry is removed once the engine has applied the commit.
 //!
-//! What was read or committed of late stays in a cache beside the pending objects, under the same locks: a write reads
-//! before it writes, at every replica, and the engine takes longer to find an object than all the rest of that takes.
+//! Recently read or committed objects are cached under the same locks. Every write reads the old object first, on every replica,
+//! and a lookup in the engine takes longer than all the rest of the write.
 
 mod record;
 
@@ -26,13 +26,13 @@ use std::sync::{Arc, OnceLock};
 
 const SHARDS: usize = 256;
 
-/// Bytes that a cached object is counted with besides its key and value.
+/// The overhead that is charged for each cached object, in addition to its key and value.
 const CACHED_OVERHEAD_BYTES: usize = 128;
 
-/// The most threads that one prefetch uses, so that a large one leaves some for others.
+/// Maximum number of threads for one prefetch, so that a large prefetch leaves threads for other requests.
 const PREFETCH_THREADS_MAX: usize = 16;
 
-/// Resolves when some objects are cached; at once if nothing had to be fetched.
+/// A future that resolves when the prefetched objects are cached. It is ready immediately if there is nothing to fetch.
 pub type Prefetch = OptionFuture<BoxFuture<'static, ()>>;
 
 /// Pending and cached objects of one keyspace, shared with the committer's callback.
@@ -42,28 +42,30 @@ pub struct Overlay {
     on_taken_back: OnceLock<OnTakenBack>,
 }
 
-/// Hears, under the lock of its shard, of a key whose newest value was taken back by a failed commit, and of that
-/// value. What the key has now only the engine knows: the commit may have been written all the same.
+/// A callback for writes that a failed commit has rolled back. It runs under the shard's lock, and receives the key and the value
+/// that was rolled back. It must read the engine to find the key's current value, because the failed commit may have been written
+/// anyway.
 pub type OnTakenBack = Box<dyn Fn(&Bytes, Option<&Bytes>) + Send + Sync>;
 
-/// Keys are hashed as they are: each has its token in it, which is a keyed hash already.
+/// One lock shard of an overlay. A fast hash function is sufficient, because each key contains its token, which is already a
+/// keyed hash.
 struct Shard {
     pending: HashMap<Bytes, Option<Hashed>, FxBuildHasher>,
-    /// What the engine has, as long as nothing is pending for the key.
+    /// Committed values. An entry is valid only while its key has no pending write.
     cache: Cache<Bytes, Cached, Size, FxBuildHasher>,
-    /// Largest object that is cached, in bytes.
+    /// Maximum size of a cached object, in bytes.
     cached_bytes_max: usize,
-    /// Changes that the engine has taken, or failed to.
+    /// Number of changes whose commit has finished, successfully or not.
     committed: u64,
 }
 
-/// A value and its hash: who compares, or counts, need not look at the value again, which may not be in the processor's
-/// cache.
+/// A value with its precomputed hash, so that comparisons and checksum updates do not have to read the value, which may not be in
+/// the CPU cache.
 #[derive(Clone, Debug, Default)]
 pub struct Hashed {
     /// The value.
     pub value: Bytes,
-    /// [`item_hash`] of key and value.
+    /// The [`item_hash`] of the key and the value.
     pub hash: u64,
 }
 
@@ -73,15 +75,15 @@ impl Hashed {
     }
 }
 
-/// What is cached of an object: its hash, and the value unless that is too large.
+/// A cache entry: the object's hash, and its value unless that is too large.
 #[derive(Clone, Debug)]
 struct Cached {
     value: Option<Bytes>,
     hash: u64,
 }
 
-/// A copy of a key and its value side by side in one allocation: it keeps no larger buffer in memory that the value was
-/// received in, and whoever compares the key has the beginning of the value at hand.
+/// Copies a key and its value into one contiguous allocation. The copy does not retain the larger buffer that the value was
+/// received in, and comparing the key also loads the start of the value into the CPU cache.
 fn in_one_allocation(key: &[u8], value: &[u8]) -> (Bytes, Bytes) {
     let mut bytes = BytesMut::with_capacity(key.len() + value.len());
     bytes.put_slice(key);
@@ -91,12 +93,12 @@ fn in_one_allocation(key: &[u8], value: &[u8]) -> (Bytes, Bytes) {
     (key, bytes)
 }
 
-/// Whether a key and its value are [`in_one_allocation`].
+/// Returns whether a key and its value are [`in_one_allocation`].
 fn are_together(key: &[u8], value: &[u8]) -> bool {
     key.as_ptr_range().end == value.as_ptr()
 }
 
-/// What an object takes in the cache, in bytes.
+/// Returns the size that an object is charged in the cache, in bytes.
 fn counted_bytes(key: &[u8], value: &[u8]) -> usize {
     CACHED_OVERHEAD_BYTES + key.len() + value.len()
 }
@@ -117,7 +119,7 @@ impl Shard {
         Self { pending: HashMap::default(), cache, cached_bytes_max: cache_bytes / 4, committed: 0 }
     }
 
-    /// The newest value if the engine need not be asked.
+    /// Returns the newest value of a key. The outer `None` means that it must be read from the engine.
     fn get(&self, key: &[u8]) -> Option<Option<Hashed>> {
         let cached = || {
             let Cached { value, hash } = self.cache.get(key)?;
@@ -126,15 +128,16 @@ impl Shard {
         self.pending.get(key).cloned().or_else(cached)
     }
 
-    /// Its hash, without a look at the value itself.
+    /// Returns the hash of a key's newest value, without reading the value. The outer `None` means that it must be read from the
+    /// engine.
     fn hash(&self, key: &[u8]) -> Option<Option<u64>> {
         let pending = self.pending.get(key).map(|known| known.as_ref().map(|known| known.hash));
         pending.or_else(|| self.cache.get(key).map(|cached| Some(cached.hash)))
     }
 
-    /// Caches what the engine has; of a large value the hash alone, which takes longer to compute than the engine takes to
-    /// find the value. Both are kept as they are: [`in_one_allocation`], and not slices of a larger buffer, such as a page that was
-    /// copied, of which nothing is cached.
+    /// Caches a committed value. For a large value, only the hash is cached, because computing it takes longer than reading the
+    /// value from the engine. Other values are cached without copying, and only if they are [`in_one_allocation`] with their key.
+    /// A slice of a larger buffer, such as a page copied from another node, would retain that buffer.
     fn cache(&mut self, key: Bytes, Hashed { value, hash }: Hashed) {
         if counted_bytes(&key, &value) > self.cached_bytes_max {
             self.cache.insert(Bytes::copy_from_slice(&key), Cached { value: None, hash });
@@ -147,20 +150,20 @@ impl Shard {
 }
 
 impl Overlay {
-    /// An empty overlay of one keyspace, which caches objects of this many bytes with their keys.
+    /// Creates an empty overlay for a keyspace, which caches up to `cache_bytes` bytes of keys and objects.
     #[must_use]
     pub fn new(space: Space, cache_bytes: usize) -> Arc<Self> {
         let shards = (0..SHARDS).map(|_| Mutex::new(Shard::new(cache_bytes / SHARDS))).collect();
         Arc::new(Self { space, shards, on_taken_back: OnceLock::new() })
     }
 
-    /// Whoever counts what is here has to be told of what is taken back. Only the first call counts.
+    /// Registers the callback for rolled-back writes, with which counters are corrected. Only the first call has an effect.
     pub fn tell_of_taken_back(&self, told: OnTakenBack) {
         let _ = self.on_taken_back.set(told);
     }
 
-    /// Called by the committer when a batch has been applied, or has failed: pending objects of that batch that no
-    /// later change has replaced are forgotten, so the engine speaks for them again.
+    /// Called by the committer when a batch has been committed or has failed. Removes the batch's pending writes, except those
+    /// that a later change has replaced, so that reads use the committed value again.
     pub fn committed(&self, changes: &[Change], stored: bool) {
         for change in changes {
             let (space, key, value) = match change {
@@ -175,9 +178,9 @@ impl Overlay {
             let newest = shard.pending.get(key).is_some_and(|pending| same_allocation(pending.as_ref(), value));
             let pending = if newest { shard.pending.remove_entry(key) } else { None };
             match pending {
-                // Of a change that another has replaced meanwhile nobody asks any more.
+                // Only the newest change of a key is worth caching, because a replaced one is never read again.
                 Some((key, Some(known))) if stored => shard.cache(key, known),
-                // Not known until the engine is asked.
+                // The committed value is unknown until it is read from the engine.
                 _ => drop(shard.cache.remove(key)),
             }
             if let Some(told) = self.on_taken_back.get().filter(|_| newest && !stored) {
@@ -186,13 +189,13 @@ impl Overlay {
         }
     }
 
-    /// Whether any change is neither committed nor taken back.
+    /// Returns whether any change is pending: neither committed nor rolled back.
     #[must_use]
     pub fn has_pending(&self) -> bool {
         self.shards.iter().any(|shard| !shard.lock().pending.is_empty())
     }
 
-    /// Returns when every change that was being computed at the time of the call is in the queue.
+    /// Blocks until every change that was being computed at the time of the call is in the commit queue.
     pub fn pass_through(&self) {
         for shard in &self.shards {
             drop(shard.lock());
@@ -203,10 +206,10 @@ impl Overlay {
         &self.shards[self.shard_index(key)]
     }
 
-    /// Which shard a key is in.
+    /// Returns the index of a key's shard.
     fn shard_index(&self, key: &[u8]) -> usize {
-        // Keys begin with 8 bytes of token (or, for hints, with 16 of a UUID and then the token), whose low bits are
-        // well spread; the last token byte picks the shard.
+        // Data keys start with an 8-byte token, and hint keys with a 16-byte UUID followed by the token. The token's last byte
+        // selects the shard, because its low bits are uniformly distributed.
         let at = match self.space {
             Space::Data | Space::Meta => 7,
             Space::Hints => 23,
@@ -217,8 +220,8 @@ impl Overlay {
     }
 }
 
-/// Whether the pending value is the very one that was committed. A later change has an allocation of its own. Two
-/// removals cannot be told apart; at worst a reader sees what stood between them once more before it goes.
+/// Returns whether the pending value is the one that was committed, by comparing pointers: each change has its own allocation.
+/// Two removals cannot be distinguished. At worst, a reader briefly sees a value that was written between them.
 fn same_allocation(pending: Option<&Hashed>, committed: Option<&Bytes>) -> bool {
     match (pending, committed) {
         (Some(Hashed { value, .. }), Some(committed)) => {
@@ -229,7 +232,7 @@ fn same_allocation(pending: Option<&Hashed>, committed: Option<&Bytes>) -> bool 
     }
 }
 
-/// Objects of one keyspace.
+/// The objects of one keyspace.
 #[derive(Clone)]
 pub struct Objects {
     pub(super) reader: Reader,
@@ -239,13 +242,13 @@ pub struct Objects {
 }
 
 impl Objects {
-    /// Objects of the overlay's keyspace.
+    /// Creates a handle for the objects of the overlay's keyspace.
     #[must_use]
     pub fn new(reader: Reader, committer: Committer, overlay: Arc<Overlay>) -> Self {
         Self { reader, committer, overlay, ledger: None }
     }
 
-    /// The same, with a ledger that accounts for each change.
+    /// Attaches a ledger that accounts for each change.
     pub(super) fn with_ledger(self, ledger: Ledger) -> Self {
         Self { ledger: Some(ledger), ..self }
     }
@@ -256,10 +259,10 @@ impl Objects {
         }
     }
 
-    /// The newest value of a key, durable or not.
+    /// Returns the newest value of a key, which may not be durable yet.
     ///
     /// # Errors
-    /// When the engine cannot be read.
+    /// Fails if the engine cannot be read.
     pub fn read(&self, key: &[u8]) -> Result<Option<Hashed>, EngineError> {
         let shard = self.overlay.shard(key);
         let (committed, hash, cached_bytes_max) = {
@@ -270,7 +273,7 @@ impl Objects {
             (shard.committed, shard.hash(key).flatten(), shard.cached_bytes_max)
         };
         let Some(value) = self.reader.get(self.overlay.space, key)? else { return Ok(None) };
-        // Whether it cannot have changed since the engine was asked.
+        // Checks that the key cannot have changed since it was read from the engine.
         let is_same = |shard: &Shard| shard.committed == committed && !shard.pending.contains_key(key);
         if let Some(hash) = hash.filter(|_| is_same(&shard.lock())) {
             return Ok(Some(Hashed { value, hash }));
@@ -287,14 +290,14 @@ impl Objects {
         Ok(Some(found))
     }
 
-    /// Whether a key can be read without the engine.
+    /// Returns whether a key can be read without accessing the engine.
     #[must_use]
     pub fn is_cached(&self, key: &[u8]) -> bool {
         self.overlay.shard(key).lock().get(key).is_some()
     }
 
-    /// While the disk is slow, reads keys on other threads. That caches the objects; for absent and very large ones, the engine and the
-    /// kernel cache the blocks. Errors are left to the read that follows.
+    /// If reads are currently slow, reads the keys on other threads to cache their objects. For missing and very large objects,
+    /// this warms only the block cache and the page cache. Errors are ignored, and left to the read that follows.
     pub fn prefetch(&self, keys: impl IntoIterator<Item = Bytes>) -> Prefetch {
         if !self.reader.is_slow() {
             return None.into();
@@ -314,10 +317,10 @@ impl Objects {
         Some(fetch_all.boxed()).into()
     }
 
-    /// The hash of the newest value of a key, durable or not.
+    /// Returns the hash of the newest value of a key, which may not be durable yet.
     ///
     /// # Errors
-    /// When the engine cannot be read.
+    /// Fails if the engine cannot be read.
     pub fn hash(&self, key: &[u8]) -> Result<Option<u64>, EngineError> {
         let known = self.overlay.shard(key).lock().hash(key);
         match known {
@@ -326,7 +329,7 @@ impl Objects {
         }
     }
 
-    /// The newest value of a key whose shard is locked.
+    /// Returns the newest value of a key whose shard is locked.
     fn current(&self, shard: &MutexGuard<'_, Shard>, key: &[u8]) -> Result<Option<Hashed>, EngineError> {
         if let Some(known) = shard.get(key) {
             return Ok(known);
@@ -338,14 +341,15 @@ impl Objects {
         Ok(self.reader.get(self.overlay.space, key)?.map(known))
     }
 
-    /// Changes one key: `decide` sees the newest value and says what to store, `None` to leave it as it is. The second is `None` if
-    /// nothing changed and what is here is durable; else it resolves once the value is durable, which may be lost until then.
+    /// Atomically updates one key. `decide` receives the newest value, and returns the value to store, or `None` to leave it
+    /// unchanged. Returns the result of `decide`, and a future that resolves when the value is durable; until then it may be
+    /// lost. There is no future if the value is unchanged and already durable.
     ///
-    /// `decide` runs under the lock of the key's shard; whatever it checks (such as the ring's epoch) holds for the
-    /// write's place in the queue. [`Self::update_with`] in `objects/record.rs` queues it.
+    /// `decide` runs under the lock of the key's shard, so any condition that it checks, such as the ring's epoch, holds at the
+    /// write's position in the commit queue. [`Self::update_with`] in `objects/record.rs` queues the write.
     ///
     /// # Errors
-    /// Those of the engine and of `decide`; nothing was changed.
+    /// Fails if the engine cannot be read or `decide` fails. Nothing is changed in that case.
     pub fn update<R, E: From<EngineError>>(
         &self,
         key: Bytes,
@@ -357,10 +361,10 @@ impl Objects {
         self.update_with(key, self, reservation, decide, |_, _, _| Ok(None))
     }
 
-    /// Removes a key if `decide`, which sees its newest value under the lock of the key's shard, says so.
+    /// Removes a key if `decide` returns `true` for its newest value. `decide` runs under the lock of the key's shard.
     ///
     /// # Errors
-    /// When the engine cannot be read; nothing was removed.
+    /// Fails if the engine cannot be read. Nothing is removed in that case.
     pub fn remove_if(
         &self,
         key: &Bytes,
@@ -393,7 +397,7 @@ mod tests {
         Bytes::from(key)
     }
 
-    /// Objects on an engine in memory, and the engine, to change things behind the cache's back.
+    /// Returns objects on an in-memory engine, and the engine itself, so that a test can bypass the cache.
     fn objects(cache_bytes: usize) -> (Objects, Arc<dyn Engine>) {
         let engine: Arc<dyn Engine> = Arc::new(MemoryEngine::new());
         let overlay = Overlay::new(Space::Data, cache_bytes);
@@ -417,7 +421,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_was_read_or_committed_of_late_needs_no_engine_and_removals_are_seen() {
+    async fn recent_reads_and_commits_are_cached_and_removals_are_visible() {
         let (objects, engine) = objects(SHARDS << 20);
         put(&objects, 1, b"one").await.await.unwrap();
         behind(&engine, 1, b"changed without the objects' knowledge");
@@ -434,7 +438,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_newest_of_several_changes_is_what_stays() {
+    async fn newest_of_several_pending_changes_wins() {
         let (objects, engine) = objects(SHARDS << 20);
         let first = put(&objects, 1, b"first").await;
         tokio::time::sleep(COMMIT_TIME / 2).await;
@@ -447,7 +451,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_hash_of_a_large_object_is_known_without_a_look_at_it() {
+    async fn hash_of_a_large_object_is_cached_without_its_value() {
         let (objects, engine) = objects(SHARDS * 1000);
         put(&objects, 1, &[1; 900]).await.await.unwrap();
         let hash = objects.hash(&key(1)).unwrap();
@@ -459,7 +463,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_cache_of_no_bytes_caches_nothing_and_one_of_few_stays_within_them() {
+    async fn cache_respects_its_size_limit_and_zero_disables_it() {
         let (objects, engine) = objects(0);
         put(&objects, 1, b"one").await.await.unwrap();
         behind(&engine, 1, b"changed");

@@ -1,6 +1,7 @@
-//! Fetching objects and transaction records into the caches, before they are read under locks on a runtime thread.
+//! Prefetches objects and transaction records into the caches, before a runtime thread reads them under locks.
 //!
-//! Only speed depends on it: an object that is evicted again is read in place. `storage/reader.rs` decides when it is needed.
+//! This is only an optimization: an object that is evicted again is read inline. `storage/reader.rs` decides when prefetching is
+//! needed.
 
 use super::objects::Prefetch;
 use super::storage_key::with_storage_key;
@@ -12,11 +13,11 @@ use dynamo::token::Token;
 use dynamo::transaction::Message;
 use tokio::sync::{Mutex, MutexGuard};
 
-/// The number of queues, which hash slots share.
+/// Number of message queues. Several hash slots share each queue.
 const QUEUES: usize = 1024;
 
-/// Keeps the messages about a hash slot in order while some wait for the disk. A decision that overtook its proposal would leave the
-/// batch undecided.
+/// Preserves the order of a hash slot's messages while some of them wait for the disk. If a decision overtook its proposal, the
+/// batch would remain undecided.
 pub(super) struct MessageQueues(Vec<Mutex<()>>);
 
 impl Default for MessageQueues {
@@ -26,19 +27,19 @@ impl Default for MessageQueues {
 }
 
 impl Replica {
-    /// Runs reads on other threads.
+    /// Returns the reader, which runs reads on other threads.
     #[must_use]
     pub fn reader(&self) -> &Reader {
         &self.objects.reader
     }
 
-    /// Whether a read of the key might wait for the disk, unless it is prefetched.
+    /// Returns whether reading the key might block on the disk unless it is prefetched.
     #[must_use]
     pub fn needs_prefetch(&self, token: Token, key: &[u8]) -> bool {
         self.reader().is_slow() && with_storage_key(token, key, |key| !self.objects.is_cached(key))
     }
 
-    /// Prefetches those of some keys of which this node is a replica.
+    /// Prefetches the given keys, skipping those that this node does not replicate.
     pub fn prefetch<K: AsRef<[u8]>>(&self, keys: impl IntoIterator<Item = K>) -> Prefetch {
         let installed = self.reader().is_slow().then(|| self.ring.load()).flatten();
         let Some(installed) = installed else { return None.into() };
@@ -59,7 +60,8 @@ impl Replica {
         self.records.objects.prefetch(std::iter::once(slot).map(slot_key))
     }
 
-    /// Prefetches what the answer to a leader's message reads. Later messages about the slot wait until the guard is dropped.
+    /// Prefetches the record and the objects that are needed to answer a leader's message. Later messages for the slot wait until
+    /// the guard is dropped.
     pub(super) async fn prefetch_for(&self, slot: u16, message: &Message) -> Option<MutexGuard<'_, ()>> {
         let queue = &self.message_queues.0[usize::from(slot) % QUEUES];
         if !self.reader().is_slow() && queue.try_lock().is_ok() {
@@ -74,7 +76,7 @@ impl Replica {
         if let Message::Accept(proposal) | Message::AcceptIf(proposal, _) = message {
             keys.extend(proposal.items.iter().chain(&proposal.before).map(|item| item.key.clone()));
         }
-        // A promise reports the last batch, and any message may decide it.
+        // A promise includes the last batch, and any message may decide that batch.
         if matches!(message, Message::Prepare(_)) || self.records.may_be_undecided(slot) {
             keys.extend(self.keys_of_last_batch(slot));
         }

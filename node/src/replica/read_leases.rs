@@ -1,18 +1,20 @@
-//! Read leases (Gray and Cheriton, SOSP 1989), by which one holder of a key reads it alone, among nodes without a leader.
+//! Read leases (Gray and Cheriton, SOSP 1989), which let one replica serve reads locally, without a quorum or a leader.
 //!
-//! Of a hash slot one holder, the *reader*, answers reads from its own copies as long as another holder, the *grantor*, has granted it a
-//! lease: no write of the slot is answered without the reader. The grantor notes the slot, and only then compares what both have of it. So
-//! what is answered with the grantor's copy was either compared, or came later; then the grantor names the reader to the coordinator, which
-//! waits for it.
+//! One replica of a hash slot, the *reader*, serves reads from its local copy while it holds a lease from another replica, the
+//! *grantor*. During the lease, no write to the slot is acknowledged until the reader has it. The grantor first registers the
+//! lease for the slot, and only then compares its checksum with the reader's. So every write that the grantor acknowledges either
+//! was covered by the comparison, or arrived after the registration. In the second case, the grantor's reply names the reader,
+//! and the coordinator waits for the reader too.
 //!
-//! A reader has one lease from each grantor, for all slots that were the same when they were compared. It ends by itself, for the reader
-//! sooner than for the grantor, so that no clock has to show the right time: they may run 5 % apart. After a gap it has another id, and what
-//! was compared before counts no more.
+//! A reader has one lease per grantor, which covers all slots whose checksums matched. The lease expires earlier for the reader
+//! than for the grantor, so clocks may have any offset, and their rates may differ by 5%. A lease that is granted after the
+//! previous one has expired gets a new ID, which invalidates all earlier comparisons.
 //!
-//! The reader is the first holder that can be reached, and the grantor the one that it would ask. One message asks for thousands of slots, and
-//! while any of them is read, one each 200 ms renews the lease. A reader that keeps writes waiting loses the slot; if it does not answer, the
-//! lease ends after 360 ms. A node that starts serves only after that time, and tells the operator of a new ring only then, so that no lease
-//! outlives the lists that it was granted by.
+//! The reader is the first reachable replica, and the grantor is the replica that it would query in a quorum read. One request
+//! covers thousands of slots. While any of them is being read, the reader renews the lease every 200 ms. A reader that delays
+//! writes loses the lease for the slot; if it does not respond, the lease expires after 360 ms. A node waits that long before it
+//! serves after a start, and before it reports a new ring to the operator, so that no lease outlives the preference lists under
+//! which it was granted.
 
 use crate::fault_injection;
 use dynamo::token::SLOTS;
@@ -21,15 +23,15 @@ use rustc_hash::FxHashMap;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long a reader relies on a lease, from when it asked for it.
+/// How long a reader relies on a lease, measured from when it sent the request.
 const RELIED_ON: Duration = Duration::from_millis(300);
-/// How long the grantor heeds it, from when it granted it.
+/// How long the grantor honors a lease, measured from when it granted it.
 pub const READ_LEASE_TERM: Duration = Duration::from_millis(360);
-/// How long a reader that has not answered in time, as one with a slow disk, is granted nothing.
+/// How long a reader is denied leases after it has failed to respond in time, for example because of a slow disk.
 const PAUSE: Duration = Duration::from_secs(1);
-/// How long after a grantor was asked it is asked again, if the reader has anything to read by its lease.
+/// Interval between renewals, while the reader is serving reads under the lease.
 const RENEWED_AFTER: Duration = Duration::from_millis(200);
-/// The same after a refusal, which may be for a moment, while the lease still holds.
+/// Delay before retrying a rejected renewal while the lease is still valid, since the rejection may be transient.
 const RETRIED_AFTER: Duration = Duration::from_millis(20);
 
 /// The low 64 bits of a node's incarnation.
@@ -42,16 +44,17 @@ pub struct ReadLeases {
     held: Mutex<Held>,
 }
 
-/// To a reader.
+/// A lease that this node has granted to a reader.
 struct Granted {
     id: u64,
     until: Instant,
     slots: SlotSet,
-    /// How often it is being revoked, each time for one slot. Meanwhile it is not renewed.
+    /// Number of revocations in progress, each for one slot. The lease is not renewed while there are any.
     revoking: usize,
 }
 
-/// One lease from each grantor. There are as many as the node shares slots with, so they are looked through.
+/// The leases that this node holds, one per grantor. A linear search is sufficient, because only nodes that share slots with it
+/// are grantors.
 #[derive(Default)]
 struct Held(Vec<Lease>);
 
@@ -59,49 +62,50 @@ struct Lease {
     grantor: NodeId,
     id: u64,
     until: Instant,
-    /// When the grantor is to be asked again.
+    /// The earliest time for the next request to the grantor.
     renewal: Instant,
-    /// Until when the next read that lacks a slot has the grantor asked. One read alone does not pay for a comparison.
+    /// Until this time, a second lease miss triggers a request to the grantor. A single read does not justify a comparison.
     missed_until: Instant,
-    /// Whether one has lacked a slot since slots were last compared.
+    /// Whether reads have missed the lease since slots were last compared.
     is_any_missing: bool,
-    /// How many peers could be reached then. With more or fewer, this node may be the reader of other slots.
+    /// The number of reachable peers at the last comparison. If it changes, this node may be the reader of different slots.
     peers_up: usize,
     slots: SlotSet,
     here: Here,
     question: Question,
 }
 
-/// What a grantor was last asked.
+/// The last lease request that was sent to a grantor.
 struct Question {
     at: Instant,
-    /// Those that it was to compare, and that were not dropped since.
+    /// The slots that the grantor was asked to compare, minus those that have been dropped since.
     slots: SlotSet,
     here: Here,
 }
 
-/// What held at the reader when slots were compared. Otherwise they are compared anew.
+/// The reader's local state when slots were compared. A lease is valid only while this state is unchanged; otherwise the slots
+/// must be compared again.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Here {
-    /// Of the ring in force.
+    /// The epoch of the current ring.
     pub epoch: u64,
-    /// How many commits had failed: another one may have taken back what was the same.
+    /// The number of failed commits. Another failure may roll back data that was part of the comparison.
     pub failed_commits: u64,
 }
 
-/// Whether this node may read a slot alone.
+/// The lease status of a hash slot: whether this node may serve reads locally.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Alone {
-    /// It has to ask another holder.
+    /// There is no valid lease, so the read must query another replica.
     No,
-    /// It may.
+    /// The lease is valid.
     Yes,
-    /// It may, and is to ask the grantor for its lease again.
+    /// The lease is valid, and the caller must ask this grantor to renew it.
     YesAndRenew(NodeId),
 }
 
 impl ReadLeases {
-    /// Grants a reader a lease for some slots as well, and returns its id. `None`: not now.
+    /// Grants or renews a reader's lease, and adds `slots` to it. Returns the lease's ID, or `None` if it is being revoked.
     pub fn grant(
         &self,
         reader: NodeId,
@@ -109,7 +113,7 @@ impl ReadLeases {
         now: impl FnOnce() -> Instant,
     ) -> Option<u64> {
         let mut granted = self.granted.lock();
-        // Only now: should this node have stood still until it had the lock, a lease may have run out meanwhile.
+        // Read the clock only after taking the lock, because a lease may have expired while this thread was stalled.
         let now = now();
         granted.retain(|_, lease| lease.until + if lease.revoking > 0 { PAUSE } else { Duration::ZERO } >= now);
         let id = || if fault_injection::is("lease-without-gap") { 0 } else { rand::random() };
@@ -123,15 +127,15 @@ impl ReadLeases {
         Some(lease.id)
     }
 
-    /// Nodes that may read a slot alone by a lease of this one.
+    /// Returns the nodes that hold a lease for a slot from this node.
     pub fn readers(&self, slot: u16, now: Instant) -> Vec<NodeId> {
         let granted = self.granted.lock();
         let reads = |(_, lease): &(&NodeId, &Granted)| lease.until >= now && lease.slots.contains(slot);
         granted.iter().filter(reads).map(|(reader, _)| *reader).collect()
     }
 
-    /// A reader is asked to read a slot alone no more. Returns the id of its lease, and when that ends if the reader does not
-    /// [answer](Self::revoked).
+    /// Starts revoking a reader's lease for one slot. Returns the lease's ID, and the time at which it expires if the reader does
+    /// not [confirm](Self::revoked) the revocation.
     pub fn begin_to_revoke(&self, reader: NodeId) -> Option<(u64, Instant)> {
         let mut granted = self.granted.lock();
         let lease = granted.get_mut(&reader)?;
@@ -139,7 +143,7 @@ impl ReadLeases {
         Some((lease.id, lease.until))
     }
 
-    /// The reader has answered.
+    /// Records that the reader has confirmed the revocation of a slot.
     pub fn revoked(&self, reader: NodeId, id: u64, slot: u16) {
         if let Some(lease) = self.granted.lock().get_mut(&reader).filter(|lease| lease.id == id) {
             lease.slots.remove(slot);
@@ -147,7 +151,8 @@ impl ReadLeases {
         }
     }
 
-    /// Whether this node has all that was answered of a slot by now.
+    /// Returns whether this node holds a valid lease for a slot, which guarantees that it has all acknowledged writes to the
+    /// slot.
     pub fn reads_alone(&self, slot: u16, here: Here, now: Instant) -> Alone {
         let mut held = self.held.lock();
         let lease = held.0.iter_mut().find(|lease| lease.holds(here, now) && lease.slots.contains(slot));
@@ -161,7 +166,8 @@ impl ReadLeases {
         }
     }
 
-    /// A read asks a holder that could have granted a lease for that. Returns whether it is to be asked for one now.
+    /// Records a lease miss: a read had to query a replica that could have granted a lease. Returns whether to request a lease
+    /// now.
     pub fn misses(&self, grantor: NodeId, now: Instant) -> bool {
         let mut held = self.held.lock();
         let lease = held.lease(grantor, now);
@@ -174,7 +180,7 @@ impl ReadLeases {
         is_due
     }
 
-    /// Whether a grantor that is about to be asked for a lease is to compare slots for that.
+    /// Returns whether the next lease request to a grantor must compare slots, rather than only renew the lease.
     pub fn is_outdated(&self, grantor: NodeId, here: Here, peers_up: usize, now: Instant) -> bool {
         let mut held = self.held.lock();
         let lease = held.lease(grantor, now);
@@ -182,8 +188,9 @@ impl ReadLeases {
         std::mem::take(&mut lease.is_any_missing) || lease.here != here || !are_same_up
     }
 
-    /// Lets a lease run out if it has other slots than these, as when their first holder is back. Writes of them would wait for this node
-    /// for as long as it is renewed. Returns whether it does.
+    /// Lets a lease expire if it covers any slot outside `slots`, for example because that slot's first replica has recovered.
+    /// Otherwise writes to that slot would wait for this node for as long as the lease is renewed. Returns whether the lease is
+    /// given up.
     pub fn gives_up_others(&self, grantor: NodeId, slots: &[u16], now: Instant) -> bool {
         let mut held = self.held.lock();
         let lease = held.lease(grantor, now);
@@ -195,8 +202,8 @@ impl ReadLeases {
         has_others
     }
 
-    /// A grantor is about to be asked, at this time. Returns which of some slots it is to compare. To be called before anything is read of
-    /// them.
+    /// Records a lease request that is sent to a grantor at `now`. Returns the `slots` that the lease does not cover yet, which
+    /// the grantor must compare. Call it before reading their checksums.
     pub fn ask(&self, grantor: NodeId, here: Here, now: Instant, slots: Vec<u16>) -> Vec<u16> {
         let mut held = self.held.lock();
         held.0.retain(|lease| now < lease.until.max(lease.renewal).max(lease.missed_until));
@@ -207,8 +214,8 @@ impl ReadLeases {
         open
     }
 
-    /// Takes the answer to a question that was asked at this time: the id of the lease, if it was granted, and slots that are not the same
-    /// at the grantor.
+    /// Processes the reply to the lease request that was sent at `at`. `id` is the lease's ID if it was granted, and `different`
+    /// lists the slots whose checksums did not match.
     pub fn take(&self, grantor: NodeId, at: Instant, id: Option<u64>, different: impl IntoIterator<Item = u16>) {
         let mut held = self.held.lock();
         let is_meant = |lease: &&mut Lease| lease.grantor == grantor && lease.question.at == at;
@@ -228,12 +235,12 @@ impl ReadLeases {
         lease.until = at + RELIED_ON;
     }
 
-    /// Whether this node may still read anything alone.
+    /// Returns whether this node holds any unexpired lease.
     pub fn holds_any(&self, now: Instant) -> bool {
         self.held.lock().0.iter().any(|lease| now < lease.until)
     }
 
-    /// Reads a slot alone no more by any lease that was asked for so far.
+    /// Removes a slot from all of this node's leases, including those whose requests are still in flight.
     pub fn drop(&self, slot: u16) {
         for lease in &mut self.held.lock().0 {
             lease.slots.remove(slot);
@@ -243,7 +250,8 @@ impl ReadLeases {
         }
     }
 
-    /// The same for all slots, since something was answered that this node may not have.
+    /// Removes all slots from this node's leases and in-flight requests. Used when a write that this node may lack has been
+    /// acknowledged.
     pub fn drop_all(&self) {
         for lease in &mut self.held.lock().0 {
             (lease.slots, lease.question.slots) = Default::default();
@@ -252,7 +260,7 @@ impl ReadLeases {
 }
 
 impl Held {
-    /// That from a grantor, which may yet have to be granted.
+    /// Returns the lease from a grantor. If there is none, creates an entry that is not granted yet.
     fn lease(&mut self, grantor: NodeId, now: Instant) -> &mut Lease {
         let at = self.0.iter().position(|lease| lease.grantor == grantor).unwrap_or_else(|| {
             self.0.push(Lease {
@@ -280,13 +288,13 @@ impl Lease {
             && (self.here.failed_commits == here.failed_commits || fault_injection::is("failed-commits-ignored"))
     }
 
-    /// From now on the grantor is not asked until it has answered, or what it answers would be of no use.
+    /// Suppresses further requests until the grantor replies, or until its reply would be too late to use.
     fn begin_to_ask(&mut self, now: Instant) {
         self.renewal = now + RELIED_ON;
     }
 }
 
-/// A set of hash slots, a bit for each.
+/// A bitmap of hash slots.
 struct SlotSet(Box<[u64]>);
 
 impl Default for SlotSet {
@@ -341,7 +349,7 @@ mod tests {
         Duration::from_millis(ms)
     }
 
-    /// A reader asks for a lease for some slots, and both have the same.
+    /// Has a reader obtain a lease for `slots`, with checksums that all match.
     fn lease(reader: &ReadLeases, grantor: &ReadLeases, slots: &[u16], now: Instant) -> Option<u64> {
         assert!(reader.misses(GRANTOR, now) || reader.misses(GRANTOR, now));
         assert!(!reader.misses(GRANTOR, now + ms(299)), "it is asked once");
@@ -353,12 +361,12 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_lasts_longer_for_the_grantor_by_clocks_that_run_apart() {
+    fn lease_lasts_longer_for_the_grantor_despite_clock_drift() {
         assert!(RELIED_ON.mul_f64(1.05) < READ_LEASE_TERM.mul_f64(0.95));
     }
 
     #[test]
-    fn slots_that_were_the_same_are_read_alone_for_as_long_as_the_lease_holds() {
+    fn matching_slots_are_read_locally_while_the_lease_is_valid() {
         let (grantor, reader, start) = (ReadLeases::default(), ReadLeases::default(), Instant::now());
         lease(&reader, &grantor, &[7, 9], start).unwrap();
         assert_eq!(reader.reads_alone(7, HERE, start), Alone::Yes);
@@ -375,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn a_renewal_is_for_all_slots_and_compares_only_others() {
+    fn renewal_covers_all_slots_and_compares_only_new_ones() {
         let (grantor, reader, start) = (ReadLeases::default(), ReadLeases::default(), Instant::now());
         let id = lease(&reader, &grantor, &[7, 8], start);
         assert!(!reader.is_outdated(GRANTOR, HERE, 2, start));
@@ -388,11 +396,11 @@ mod tests {
     }
 
     #[test]
-    fn writes_do_not_wait_for_good_for_a_reader_that_has_stood_in() {
+    fn substitute_reader_gives_up_its_lease_when_the_first_replica_recovers() {
         let (grantor, reader, start) = (ReadLeases::default(), ReadLeases::default(), Instant::now());
         lease(&reader, &grantor, &[7, 8], start);
         assert!(!reader.gives_up_others(GRANTOR, &[7, 8, 9], start));
-        // The first holder of 8 is back.
+        // The first replica of slot 8 has recovered.
         assert!(reader.is_outdated(GRANTOR, HERE, 3, start + ms(100)));
         assert!(reader.gives_up_others(GRANTOR, &[7], start + ms(100)));
         assert_eq!(reader.reads_alone(8, HERE, start + ms(100)), Alone::No);
@@ -403,14 +411,14 @@ mod tests {
     }
 
     #[test]
-    fn a_read_that_is_alone_asks_for_no_lease() {
+    fn isolated_read_does_not_request_a_lease() {
         let (reader, start) = (ReadLeases::default(), Instant::now());
         assert!([0, 300, 600].iter().all(|at| !reader.misses(GRANTOR, start + ms(*at))));
         assert!(reader.misses(GRANTOR, start + ms(899)));
     }
 
     #[test]
-    fn an_answer_counts_until_the_grantor_is_asked_again() {
+    fn delayed_grant_is_used_and_rejected_renewal_is_retried() {
         let (reader, start) = (ReadLeases::default(), Instant::now());
         assert!(!reader.misses(GRANTOR, start) && reader.misses(GRANTOR, start));
         reader.ask(GRANTOR, HERE, start, vec![7]);
@@ -424,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_compared_before_a_gap_does_not_count_again() {
+    fn lease_expiry_invalidates_earlier_comparisons() {
         let (grantor, reader, start) = (ReadLeases::default(), ReadLeases::default(), Instant::now());
         let id = lease(&reader, &grantor, &[7], start);
         assert_eq!(grantor.grant(READER, [], || start + ms(360)), id);
@@ -435,20 +443,20 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_that_is_revoked_is_not_renewed_before_the_reader_answers() {
+    fn lease_is_not_renewed_until_the_reader_confirms_revocation() {
         let (grantor, reader, start) = (ReadLeases::default(), ReadLeases::default(), Instant::now());
         assert_eq!(reader.ask(GRANTOR, HERE, start, vec![7, 8]), [7, 8]);
         let id = grantor.grant(READER, [7, 8], || start);
         assert_eq!(grantor.begin_to_revoke(READER), id.map(|id| (id, start + READ_LEASE_TERM)));
         assert_eq!(grantor.grant(READER, [], || start + ms(1)), None);
         reader.drop(7);
-        // The answer was under way.
+        // The grant was still in flight when the slot was dropped.
         reader.take(GRANTOR, start, id, []);
         assert_eq!([7, 8].map(|slot| reader.reads_alone(slot, HERE, start)), [Alone::No, Alone::Yes]);
         grantor.revoked(READER, id.unwrap(), 7);
         assert_eq!(grantor.grant(READER, [], || start + ms(2)), id);
         assert!(grantor.readers(7, start).is_empty() && grantor.readers(8, start) == [READER]);
-        // The reader is gone: what it answers after the gap is of no interest.
+        // The reader stops responding. Its confirmation arrives after the lease has expired, and is ignored.
         grantor.begin_to_revoke(READER);
         assert_eq!(grantor.grant(READER, [8], || start + ms(1300)), None, "it would hold writes up again");
         let later = start + ms(1500);

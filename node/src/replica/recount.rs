@@ -1,4 +1,5 @@
-//! Counting what is here from the engine: at a start without a checkpoint, and what a failed commit has left uncertain.
+//! Recomputes the counters and checksums from the engine: for all keys at a start without a checkpoint, and for the affected keys
+//! after a failed commit.
 
 use super::{Counters, Leaves, Overlay, Weight, token_and_key};
 use crate::storage::{Engine, EngineError, ScanRange, Space};
@@ -8,11 +9,11 @@ use dynamo::hlc::Hlc;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-/// Counts everything that is here, and sums its hashes up, in one pass over the disk, with as many threads as the engine
-/// reads faster with. Database 0 was `flushed` until this time.
+/// Computes the counters and checksums in one full scan, with the number of threads that the engine recommends. `flushed` is the
+/// flush time of database 0.
 ///
 /// # Errors
-/// When the engine cannot be read.
+/// Fails if the engine cannot be read.
 pub(super) fn count(engine: &dyn Engine, flushed: Hlc) -> Result<(Counters, Leaves), EngineError> {
     let (counters, leaves) = (Counters::since(flushed), Leaves::default());
     let parts = parts(engine.scans_at_once());
@@ -30,7 +31,7 @@ pub(super) fn count(engine: &dyn Engine, flushed: Hlc) -> Result<(Counters, Leav
     Ok((counters, leaves))
 }
 
-/// All tokens, cut into so many ranges, both ends included.
+/// Divides the token space into `count` inclusive ranges.
 fn parts(count: usize) -> Vec<(u64, u64)> {
     let count = count.max(1) as u64;
     let first = |part: u64| part * (u64::MAX / count);
@@ -49,7 +50,8 @@ fn count_range(
             let value = Bytes::copy_from_slice(value);
             counters.replace(token, Weight::default(), Weight::of_stored(key, Some(&value)));
             leaves.replace(storage_key, None, Some(&value));
-            // Its collection may be gone, which nobody remembers.
+            // The page may be an orphan of a deleted collection, which is not recorded on disk. So schedule a garbage collection
+            // scan.
             if is_page(key) {
                 counters.due(token.slot().into(), 0);
             }
@@ -58,7 +60,7 @@ fn count_range(
     })
 }
 
-/// Has a key counted again whose newest value was lost by a failed commit.
+/// Registers a callback that recounts a key whenever a failed commit rolls back its newest value.
 pub(super) fn correct_after_failures(
     overlay: &Overlay,
     engine: &Arc<dyn Engine>,
@@ -68,7 +70,7 @@ pub(super) fn correct_after_failures(
     let (engine, counters, leaves) = (engine.clone(), counters.clone(), leaves.clone());
     overlay.tell_of_taken_back(Box::new(move |storage_key, counted| {
         let Some((token, key)) = token_and_key(storage_key) else { return };
-        // An engine that cannot be read is reopened, and everything is counted then.
+        // If the engine cannot be read, it will be reopened, and the counters are rebuilt then.
         let Ok(actual) = engine.get(Space::Data, storage_key) else { return };
         leaves.replace(storage_key, counted, actual.as_ref());
         counters.replace(token, Weight::of_stored(key, counted), Weight::of_stored(key, actual.as_ref()));
@@ -84,7 +86,7 @@ mod tests {
     use dynamo::token::SLOTS;
 
     #[test]
-    fn the_parts_are_all_tokens_once() {
+    fn parts_cover_every_token_exactly_once() {
         for count in [0, 1, 2, 3, 7, 64] {
             let parts = parts(count);
             assert_eq!(parts.len(), count.max(1));
@@ -94,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn several_threads_count_what_one_counts() {
+    fn parallel_count_equals_sequential_count() {
         let place = tempfile::tempdir().unwrap();
         let disk = FjallEngine::open(place.path(), &FjallOptions::default()).unwrap();
         let memory = MemoryEngine::new();

@@ -1,14 +1,15 @@
-//! Keys in the engine.
+//! The encoding of keys in the storage engine.
 
 use bytes::Bytes;
 use dynamo::token::Token;
 
-/// A token at the beginning of a key in the engine.
+/// Length of the token at the start of a storage key.
 const TOKEN_BYTES: usize = 8;
-/// Keys up to this are looked up without fetching memory.
+/// Keys up to this length are looked up without a heap allocation.
 const USUAL_KEY_BYTES_MAX: usize = 120;
 
-/// Key in the engine: the token in big endian, then the key, so that a partition is one range at any Q.
+/// Returns the storage key: the big-endian token followed by the key. A partition is thus one contiguous key range, for any
+/// number of partitions.
 #[must_use]
 pub fn storage_key(token: Token, key: &[u8]) -> Bytes {
     let mut bytes = Vec::with_capacity(TOKEN_BYTES + key.len());
@@ -17,7 +18,7 @@ pub fn storage_key(token: Token, key: &[u8]) -> Bytes {
     Bytes::from(bytes)
 }
 
-/// The same for a moment only, without memory of its own for keys of the usual length.
+/// Calls `look` with a temporary storage key, which is built on the stack unless the key is unusually long.
 pub(super) fn with_storage_key<T>(token: Token, key: &[u8], look: impl FnOnce(&[u8]) -> T) -> T {
     let mut room = [0; TOKEN_BYTES + USUAL_KEY_BYTES_MAX];
     let bytes = TOKEN_BYTES + key.len();
@@ -32,14 +33,14 @@ pub(super) fn with_storage_key<T>(token: Token, key: &[u8], look: impl FnOnce(&[
     }
 }
 
-/// Token and key of a key in the engine; `None` when it is too short to be one.
+/// Splits a storage key into its token and its key. Returns `None` if it is too short.
 #[must_use]
 pub fn split_storage_key(bytes: &Bytes) -> Option<(Token, Bytes)> {
     let (token, _) = token_and_key(bytes)?;
     Some((token, bytes.slice(TOKEN_BYTES..)))
 }
 
-/// The same without a handle of the key.
+/// Like `split_storage_key`, but borrows the key.
 #[must_use]
 pub fn token_and_key(bytes: &[u8]) -> Option<(Token, &[u8])> {
     let (token, key) = bytes.split_first_chunk::<TOKEN_BYTES>()?;

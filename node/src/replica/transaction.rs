@@ -1,8 +1,8 @@
-//! What this node remembers of the transactions on each hash slot, and how it answers their leaders: see
+//! The CASPaxos acceptor: stores the transaction record of each hash slot, and answers the slots' leaders. See
 //! `dynamo::transaction`.
 //!
-//! A record is kept beside the objects and committed together with those that change with it. What a batch writes is merged
-//! like what comes from any other replica, but only once the batch is decided; until then its keys are not read here.
+//! A record is committed atomically with the objects that change with it. A batch's writes are merged like objects from any other
+//! replica, but only once the batch is decided. Until then, local reads of its keys wait.
 
 use super::{Objects, RecordChange, Replica, ReplicaError, storage_key, token_and_key};
 use crate::fault_injection;
@@ -22,15 +22,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
-/// Slots share so many notifiers for the tasks that wait for a decision.
+/// Number of notifiers for the tasks that wait for a decision. Several slots share each notifier.
 const WAKERS: usize = 256;
-/// What a record takes besides the keys and objects of its batch, about.
+/// Approximate size of a record, excluding the keys and objects of its batch.
 const RECORD_BYTES: usize = 256;
 
-/// The records of all hash slots.
+/// The transaction records of all hash slots.
 pub(super) struct Records {
     pub(super) objects: Objects,
-    /// Slots whose last batch may be undecided: a look at the record tells.
+    /// For each slot, whether its last batch may be undecided. If set, the record must be read to be sure.
     undecided: Arc<Vec<AtomicBool>>,
     decided: Vec<Notify>,
 }
@@ -68,7 +68,7 @@ impl Records {
         Ok(looked??)
     }
 
-    /// Wakes the tasks that wait for the slot, unless its last batch is undecided.
+    /// Clears the slot's flag unless its last batch is undecided, and wakes the tasks that wait for the slot.
     fn unmark_if_decided(&self, slot: u16) -> Result<(), ReplicaError> {
         self.look(slot, |record| {
             if record.undecided().is_none() {
@@ -79,7 +79,7 @@ impl Records {
         Ok(())
     }
 
-    /// Returns once a batch is no longer the undecided one of its slot.
+    /// Waits until `batch` is no longer the slot's undecided batch.
     async fn wait_for(&self, slot: u16, batch: BatchId, until: Instant) -> Result<(), ReplicaError> {
         loop {
             let mut woken = std::pin::pin!(self.decided[usize::from(slot) % WAKERS].notified());
@@ -98,11 +98,11 @@ impl Records {
 }
 
 impl Replica {
-    /// Answers a leader of transactions, if it means the same lists. The answer may be given once the [`Submitted`] has
-    /// resolved; `None`: at once.
+    /// Handles a message from a slot's leader, provided that the leader's placement epoch matches this node's. The answer may be
+    /// sent only after the [`Submitted`] has resolved, or immediately if there is none.
     ///
     /// # Errors
-    /// [`ReplicaError`]; nothing was changed.
+    /// [`ReplicaError`]. Nothing is changed in that case.
     pub async fn answer(
         &self,
         slot: u16,
@@ -126,7 +126,7 @@ impl Replica {
                 if let Some(id) = decided.filter(|_| self.records.may_be_undecided(slot)) {
                     self.apply(slot, id, Vec::new()).await?;
                 }
-                // Under the lock of the record: what a higher ballot writes comes after all of this.
+                // Read under the record's lock, so that the writes of a higher ballot are ordered after all of these reads.
                 let answer = self.records.look(slot, |record| -> Result<Answer, ReplicaError> {
                     self.admit(slot_token(slot), placement_epoch)?;
                     if let Err(promised) = record.check_promise(ballot) {
@@ -143,10 +143,11 @@ impl Replica {
             Message::Accept(proposal) => self.accept(slot, proposal, &[], placement_epoch).await,
             Message::AcceptIf(proposal, keys) => {
                 self.announced_flushes().wait(keys.iter().map(key_of)).await;
-                // What the batch before it wrote is part of what the keys hold.
+                // Apply the previous batch first, because the leader's hashes include its writes.
                 let before = proposal.before.iter().filter(|item| !item.object.is_empty());
                 let mut before: Vec<Item> = before.cloned().collect();
-                // Should a failed commit take that batch back, `Record::accept` still merges these objects.
+                // Skip the previous batch's objects if that batch was accepted here. Even if a failed commit rolls it back,
+                // `Record::accept` still merges them.
                 if !before.is_empty() && self.records.look(slot, |record| record.has_previous(&proposal))? {
                     before.clear();
                 }
@@ -164,7 +165,7 @@ impl Replica {
         }
     }
 
-    /// Accepts a batch if these keys hold what the leader has, by its hash.
+    /// Accepts a batch, provided that the local copies of `keys` match the leader's hashes.
     async fn accept(
         &self,
         slot: u16,
@@ -175,7 +176,8 @@ impl Replica {
         let bytes = proposal.items.iter().chain(&proposal.before).map(bytes_of).sum();
         let purpose = self.purpose_of_proposal(&proposal)?;
         let accept = |record: &mut Record| {
-            // An intent that a later ballot proposes again cannot lead to a commit, and is needed to resolve others.
+            // A pause blocks only new intents. An intent that a later ballot proposes again cannot lead to a commit, and is
+            // needed to resolve other intents.
             let is_new_intent = proposal.condition.is_some() && proposal.id.ballot == proposal.ballot;
             if is_new_intent && self.pauses.any() && !fault_injection::is("cut-unpaused") {
                 return Err(ReplicaError::Undecided);
@@ -188,17 +190,17 @@ impl Replica {
             match record.accept(proposal) {
                 Ok(decided) => Ok((decided, Answer::Accepted)),
                 Err(Rejection::Promised(promised)) => Ok((Vec::new(), Answer::Refused(promised))),
-                // Another batch was accepted since it was [looked](Replica::lacks) what is lacking.
+                // Another batch was accepted after the [check](Replica::lacks) for missing objects.
                 Err(Rejection::Lacks(_)) => Err(ReplicaError::Undecided),
             }
         };
         self.change_record(slot, Some(placement_epoch), (purpose, bytes), accept).await
     }
 
-    /// Keys whose present objects have to come with a proposal: see [`Record::lacks`].
+    /// Returns the keys whose current objects must be sent with a proposal: see [`Record::lacks`].
     ///
     /// # Errors
-    /// When the engine cannot be read.
+    /// Fails if the engine cannot be read.
     pub fn lacks(&self, slot: u16, proposal: &Proposal) -> Result<Vec<Bytes>, ReplicaError> {
         if !self.records.may_be_undecided(slot) {
             return Ok(Vec::new());
@@ -206,14 +208,14 @@ impl Replica {
         self.records.look(slot, |record| record.lacks(proposal))
     }
 
-    /// Merges a batch that is decided into what is here, whatever the lists are: should they have changed, a quorum of both has
-    /// the batch before the new one serves. `items`: what it writes, for a leader that may not have accepted
-    /// it itself.
+    /// Merges a decided batch into the local data. The epoch is not checked: if the preference list has changed, a quorum of both
+    /// the old and the new list has the batch before the new list serves requests. `items` are the batch's writes, for a leader
+    /// that may not have accepted the batch itself.
     ///
     /// # Errors
-    /// [`ReplicaError`]; nothing was changed.
+    /// [`ReplicaError`]. Nothing is changed in that case.
     pub async fn apply(&self, slot: u16, id: BatchId, mut items: Vec<Item>) -> Result<(), ReplicaError> {
-        // What was accepted here in time needs no more room.
+        // A batch that was accepted here before the disk filled up is applied from its record, without reserving more space.
         if !self.committer().has_room() && self.undecided_batch(slot)? == Some(id) {
             items.clear();
         }
@@ -228,7 +230,7 @@ impl Replica {
         self.change_record(slot, None, (purpose, bytes), decide).await.map(drop)
     }
 
-    /// Changes a record, and merges what that returns into the objects, in one commit.
+    /// Updates a slot's record with `change`, and merges the items that it returns into the objects, in one commit.
     async fn change_record<R>(
         &self,
         slot: u16,
@@ -236,12 +238,14 @@ impl Replica {
         (purpose, bytes): (Purpose, usize),
         change: impl FnOnce(&mut Record) -> Result<(Vec<Item>, R), ReplicaError>,
     ) -> Result<(R, Option<Submitted>), ReplicaError> {
-        // With a full disk, ballots still begin, so that their transactions read, and what was accepted in time is applied.
+        // Even on a full disk, new ballots are promised so that transactions can read, and batches that were already accepted are
+        // applied.
         let reservation = match bytes == 0 && !self.committer().has_room() {
             true => self.committer().reserve_control().await,
             false => self.committer().reserve_for(purpose, bytes + RECORD_BYTES).await?,
         };
-        // A decision, the only change without an epoch, is not awaited: a quorum has the batch durably, in its records.
+        // A decision is the only change without an epoch. Its commit can be deferred, because the batch is already durable in the
+        // records of a quorum.
         let reservation = if placement_epoch.is_none() { reservation.deferred() } else { reservation };
         let (mut newest, mut is_decided, mut has_ended) = (Vec::new(), false, false);
         let mut keys = Vec::new();
@@ -286,71 +290,73 @@ impl Replica {
         Ok(changed)
     }
 
-    /// What is here of a key now, for a leader of transactions here.
+    /// Returns the local copy of a key, with the hash that a slot's leader and replicas compare.
     ///
     /// # Errors
-    /// When the engine cannot be read.
+    /// Fails if the engine cannot be read.
     pub fn own_copy(&self, key: &Bytes) -> Result<OwnCopy, ReplicaError> {
         let known = self.objects.read(&storage_key(self.token_of(key), key))?.unwrap_or_default();
-        // A leader that has not heard of a flush has something else than the others, also of keys that are not there: what it writes could
-        // be older than the flush.
+        // Include the flush time in the hash, even for missing keys, so that a leader that has missed a flush differs from the
+        // other replicas. Otherwise its writes could get timestamps before the flush.
         let hash = known.hash.wrapping_add(self.flushed.of(key).0);
         Ok(OwnCopy { item: Item { key: key.clone(), object: known.value }, hash })
     }
 
-    /// The keys of the last batch that was accepted on a slot, and of the one before it. A record that cannot be read has none.
+    /// Returns the keys of the last batch that was accepted on a slot, and of the batch before it. Returns none if the record
+    /// cannot be read.
     pub(super) fn keys_of_last_batch(&self, slot: u16) -> Vec<Bytes> {
         let found = self.records.look(slot, |record| record.found(|_| Ok::<_, Infallible>(Bytes::new())));
         let Ok(Ok(Some(batch))) = found else { return Vec::new() };
         batch.items.into_iter().chain(batch.before).map(|item| item.key).collect()
     }
 
-    /// The token of a key in the current ring.
+    /// Returns the token of a key in the current ring.
     pub(crate) fn token_of(&self, key: &[u8]) -> Token {
         self.ring.look(|installed| installed.view.token(key)).unwrap_or_default()
     }
 
-    /// The highest ballot that was promised here for a slot.
+    /// Returns the highest ballot that this node has promised for a slot.
     ///
     /// # Errors
-    /// When the engine cannot be read.
+    /// Fails if the engine cannot be read.
     pub fn promised(&self, slot: u16) -> Result<BallotNumber, ReplicaError> {
         self.records.look(slot, Record::promised)
     }
 
-    /// Whether the lists of a slot may change on, as far as this node knows: see [`Record::is_decided_since`].
+    /// Returns whether, by this node's record, the slot is ready for the next change of its preference lists: see
+    /// [`Record::is_decided_since`].
     ///
     /// # Errors
-    /// When the engine cannot be read.
+    /// Fails if the engine cannot be read.
     pub fn is_decided_since(&self, slot: u16, placement_epoch: u64) -> Result<bool, ReplicaError> {
         self.records.look(slot, |record| record.is_decided_since(placement_epoch))
     }
 
-    /// The undecided batch of a slot, if there is one here.
+    /// Returns the slot's undecided batch on this node, if any.
     ///
     /// # Errors
-    /// When the engine cannot be read.
+    /// Fails if the engine cannot be read.
     pub fn undecided_batch(&self, slot: u16) -> Result<Option<BatchId>, ReplicaError> {
         self.records.look(slot, Record::undecided)
     }
 
-    /// The conditions of all undecided intents here.
+    /// Returns the conditions of all undecided intents on this node.
     ///
     /// # Errors
-    /// When the engine cannot be read.
+    /// Fails if the engine cannot be read.
     pub fn intents(&self) -> Result<Vec<Condition>, ReplicaError> {
         let marked = (0..SLOTS).filter(|&slot| self.records.may_be_undecided(slot));
         marked.filter_map(|slot| self.records.look(slot, Record::condition).transpose()).collect()
     }
 
-    /// Slots with a batch here of which it is not known whether it was decided.
+    /// Returns each slot that has a batch whose outcome this node does not know, with the ID of that batch.
     #[must_use]
     pub fn undecided(&self) -> Vec<(u16, BatchId)> {
         let marked = (0..SLOTS).filter(|&slot| self.records.may_be_undecided(slot));
         let batch = |slot| {
             let batch = self.undecided_batch(slot).ok()?;
             if batch.is_none() {
-                // Marked after a failed commit.
+                // The slot was only marked because of a failed commit.
                 let _ = self.records.unmark_if_decided(slot);
             }
             batch.map(|batch| (slot, batch))
@@ -358,11 +364,11 @@ impl Replica {
         marked.filter_map(batch).collect()
     }
 
-    /// Forgets the transactions on a slot that no list names this node for. It may be named again only as one that has yet to
-    /// be filled, whose promises do not count.
+    /// Removes the transaction record of a slot that this node no longer replicates. That is safe because the node can rejoin the
+    /// slot only as a filling replica, whose promises do not count.
     ///
     /// # Errors
-    /// When the engine cannot be read.
+    /// Fails if the engine cannot be read.
     pub async fn forget_transactions(&self, slot: u16) -> Result<(), ReplicaError> {
         let reservation = self.committer().reserve_control().await;
         self.records.objects.remove_if(&slot_key(slot), reservation, |_| {
@@ -372,29 +378,30 @@ impl Replica {
         self.records.unmark_if_decided(slot)
     }
 
-    /// Whether a batch that writes the key is here and may be undecided.
+    /// Returns whether this node may have an undecided batch that writes the key.
     #[must_use]
     pub fn is_written_by_undecided(&self, token: Token, key: &[u8]) -> bool {
         !matches!(self.undecided_item(token.slot(), key), Ok(None))
     }
 
-    /// What the undecided batch here writes to the key, if there is one.
+    /// Returns the object that the slot's undecided batch writes to the key, if any.
     ///
     /// # Errors
-    /// When the engine cannot be read.
+    /// Fails if the engine cannot be read.
     pub fn undecided_object(&self, token: Token, key: &[u8]) -> Result<Option<Bytes>, ReplicaError> {
         Ok(self.undecided_item(token.slot(), key)?.map(|(_, item)| item.object))
     }
 
-    /// The newest timestamp of that.
+    /// Returns the newest timestamp in the object that the slot's undecided batch writes to the key.
     pub(super) fn undecided_timestamp(&self, token: Token, key: &[u8]) -> Result<Option<Hlc>, ReplicaError> {
         let object = self.undecided_object(token, key)?;
-        // One that was deleted and removed everywhere may be proposed again, as nothing.
+        // If the key was deleted and garbage-collected on all replicas, the batch may be proposed again with an empty object.
         let object = object.filter(|object| !object.is_empty());
         Ok(object.map(Object::decode).transpose()?.and_then(|object| object.max_timestamp()))
     }
 
-    /// The undecided batch here that writes the key, and what it writes. Quick when there is none on the slot, as most often.
+    /// Returns the undecided batch that writes the key, and its item for the key. Fast in the common case that the slot has no
+    /// undecided batch.
     fn undecided_item(&self, slot: u16, key: &[u8]) -> Result<Option<(BatchId, Item)>, ReplicaError> {
         if !self.records.may_be_undecided(slot) {
             return Ok(None);
@@ -402,10 +409,10 @@ impl Replica {
         self.records.look(slot, |record| record.undecided_item(key).map(|(id, item)| (id, item.clone())))
     }
 
-    /// Returns once all that was acknowledged of some slots by now, as far as this node has a part in it, can be read in the engine.
+    /// Waits until the engine contains all writes to `slots` that this node has acknowledged so far.
     ///
     /// # Errors
-    /// [`ReplicaError::Undecided`] after some time, or the engine's.
+    /// Fails with [`ReplicaError::Undecided`] if a batch is still undecided at `until`, or if the engine fails.
     pub async fn wait_until_stored(&self, slots: RangeInclusive<u16>, until: Instant) -> Result<(), ReplicaError> {
         loop {
             let failed_commits = self.after_failures().await;
@@ -414,19 +421,20 @@ impl Replica {
                 undecided.map(|slot| self.wait_while_undecided(slot, until, move || self.undecided_batch(slot)));
             try_join_all(decided).await?;
             self.committer().barrier().await?;
-            // Else what was merged may have been taken back.
+            // Retry if a commit has failed, because the merged writes may have been rolled back.
             if self.failed_commits() == failed_commits {
                 return Ok(());
             }
         }
     }
 
-    /// Returns once what is here of a key may be told: if a batch that writes it is undecided now, once that has become part of
-    /// the data. To be awaited before anything is read for a client or for another node. Returns how many commits have failed: if more
-    /// have once the key is read, what it held may have been taken back.
+    /// Waits until the local copy of a key may be served. If an undecided batch writes the key, that is when the batch has been
+    /// resolved. Call it before every read for a client or another node.
+    ///
+    /// Returns the number of failed commits. If that number is higher after the read, the value may have been rolled back.
     ///
     /// # Errors
-    /// [`ReplicaError::Undecided`] after some time, or the engine's. Then others have to be asked.
+    /// Fails with [`ReplicaError::Undecided`] after a timeout, or if the engine fails. The caller must then query other replicas.
     pub async fn wait_until_readable(&self, key: &[u8]) -> Result<u64, ReplicaError> {
         let (failed_commits, slot) = (self.after_failures().await, slot(key));
         let passes = fault_injection::is("readers-pass") && self.records.look(slot, Record::condition)?.is_some();
@@ -437,7 +445,7 @@ impl Replica {
         Ok(failed_commits)
     }
 
-    /// Returns once no batch is met any more, or one that was met has become part of the data.
+    /// Waits until `meet` finds no undecided batch, or the batch that it found has been resolved.
     async fn wait_while_undecided(
         &self,
         slot: u16,
@@ -448,7 +456,7 @@ impl Replica {
             let failed_commits = self.after_failures().await;
             let Some(met) = meet()? else { return Ok(()) };
             self.records.wait_for(slot, met, until).await?;
-            // What was merged may have been taken back.
+            // Retry if a commit has failed, because the merged writes may have been rolled back.
             if self.failed_commits() == failed_commits {
                 return Ok(());
             }
@@ -460,7 +468,7 @@ pub(super) fn slot_key(slot: u16) -> Bytes {
     Bytes::copy_from_slice(&slot.to_be_bytes())
 }
 
-/// A token of the slot, to find its lists by.
+/// Returns a token in the slot, for looking up the slot's preference lists.
 pub(crate) fn slot_token(slot: u16) -> Token {
     Token(slot_tokens(slot).0)
 }
@@ -473,7 +481,7 @@ fn bytes_of(item: &Item) -> usize {
     item.key.len() + item.object.len()
 }
 
-/// Nothing stands for a slot without transactions.
+/// Decodes a record. A slot that has had no transactions has no stored record, and gets the default.
 fn decode(record: Option<Bytes>) -> Result<Record, CodecError> {
     record.map_or_else(|| Ok(Record::default()), Record::decode)
 }

@@ -1,17 +1,19 @@
-//! Writes that this node has stored as their coordinator, and that a quorum may not have yet.
+//! Tracks writes that this node has stored as their coordinator, but that may not have reached a quorum yet.
 //!
-//! A read lease does not cover them: if this node failed after it had shown such a value, the other replicas would return the older one.
+//! A read lease does not cover them: if this node returned such a value and then failed, the other replicas would return the
+//! older value.
 
 use super::Replica;
 use dynamo::token::Token;
 use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
 
-/// The number of counters, which keys share. A collision costs a read one round trip.
+/// Number of counters. Several keys share each counter, and a collision costs a read one round trip.
 const COUNTERS: usize = 1 << 14;
 
 pub(super) struct Unreplicated(Vec<AtomicU32>);
 
-/// One such write. Unless it [ends](UnreplicatedWrite::end), dropping it gives up the read lease of its hash slot.
+/// A guard for a write that may not have reached a quorum. Dropping it without calling [`end`](UnreplicatedWrite::end) gives up
+/// the read lease for its hash slot.
 pub struct UnreplicatedWrite<'a> {
     replica: &'a Replica,
     token: Token,
@@ -31,14 +33,14 @@ impl Unreplicated {
 }
 
 impl Replica {
-    /// To be called before the write is stored here.
+    /// Registers a write as unreplicated. Call it before storing the write locally.
     #[must_use]
     pub fn begin_unreplicated(&self, token: Token) -> UnreplicatedWrite<'_> {
         self.unreplicated.of(token).fetch_add(1, SeqCst);
         UnreplicatedWrite { replica: self, token, has_ended: false }
     }
 
-    /// Whether the copy of a key that was read just before may contain such a write.
+    /// Returns whether the local copy of a key may contain an unreplicated write. Call it after reading the copy.
     #[must_use]
     pub fn may_be_unreplicated(&self, token: Token) -> bool {
         self.unreplicated.of(token).load(SeqCst) > 0
@@ -46,7 +48,7 @@ impl Replica {
 }
 
 impl UnreplicatedWrite<'_> {
-    /// A quorum has the write, or it was not stored.
+    /// Records that a quorum has the write, or that it was never stored.
     pub fn end(mut self) {
         self.has_ended = true;
     }

@@ -1,5 +1,5 @@
-//! What is written here: another replica's object, which is merged, and a client's value, which replaces what it has seen. And what a
-//! transaction makes of a key, which is stored once that is decided.
+//! Local writes: merges objects from other replicas, and coordinates client writes, which replace the values that they have seen.
+//! Also computes the results of transactions, which are stored only once they are decided.
 
 use super::{ANYWHERE, Replica, ReplicaError, storage_key};
 use crate::fault_injection;
@@ -12,38 +12,40 @@ use dynamo::object::{Actor, By, Change, CodecError, Object, Outcome, Payload, Va
 use dynamo::token::Token;
 use std::sync::atomic::Ordering;
 
-/// Most bytes of an object with concurrent values, half of a message between nodes. Two coordinators may each add one.
+/// Maximum size of an object with siblings. It is half the limit for a message between nodes, because two coordinators may each
+/// add a sibling concurrently.
 const SIBLINGS_BYTES_MAX: usize = 32 << 20;
 
-/// What a write makes of a key.
+/// The result of coordinating a write.
 pub struct Coordinated {
-    /// The object after the write, encoded: what the other replicas are sent.
+    /// The encoded object after the write, which is sent to the other replicas.
     pub encoded: Bytes,
-    /// The object itself.
+    /// The decoded object.
     pub object: Object,
-    /// Timestamp the value was given.
+    /// The timestamp that was assigned to the value.
     pub timestamp: Hlc,
-    /// Whether there was a live value before.
+    /// Whether the key had a live value before the write.
     pub existed: bool,
 }
 
-/// What a plain write does if transactions have written its key.
+/// How to handle a plain write to a key that a transaction has written.
 #[derive(Clone, Copy, Debug)]
 pub enum Transactions {
-    /// It is stored all the same.
+    /// Store the write anyway.
     Ignored,
-    /// It is refused.
+    /// Reject the write.
     Refuse {
-        /// Their number when the caller saw that no undecided batch writes the key. If more have failed since, that is not known any more.
+        /// The number of failed commits when the caller checked that no undecided batch writes the key. Another failure
+        /// invalidates that check.
         failed_commits: u64,
     },
 }
 
 impl Replica {
-    /// Merges another replica's object into what is here. `None`: there was nothing new in it.
+    /// Merges another replica's object into the local copy. Returns `None` if it contains nothing new.
     ///
     /// # Errors
-    /// [`ReplicaError`]; nothing was stored.
+    /// [`ReplicaError`]. Nothing is stored in that case.
     pub async fn merge(
         &self,
         token: Token,
@@ -55,10 +57,11 @@ impl Replica {
         self.merge_for(Purpose::Data, token, key, incoming, placement_epoch).await
     }
 
-    /// Like [`Replica::merge`], with the purpose that a live object has if the disk is full. The caller [prefetches](Replica::prefetch) the key.
+    /// Like [`Replica::merge`], but `purpose` determines whether a full disk accepts a live object. The caller must
+    /// [prefetch](Replica::prefetch) the key.
     ///
     /// # Errors
-    /// [`ReplicaError`]; nothing was stored.
+    /// [`ReplicaError`]. Nothing is stored in that case.
     pub async fn merge_for(
         &self,
         purpose: Purpose,
@@ -85,10 +88,10 @@ impl Replica {
         Ok(submitted)
     }
 
-    /// The same, and waits until all of it is durable here.
+    /// Merges another replica's object into the local copy, and waits until the result is durable.
     ///
     /// # Errors
-    /// [`ReplicaError`]. If the disk has failed, it may have been stored.
+    /// [`ReplicaError`]. After a disk failure, the object may have been stored.
     pub async fn store(
         &self,
         token: Token,
@@ -102,8 +105,8 @@ impl Replica {
         }
     }
 
-    /// What to store in place of what is here when another replica's object comes; `None`: there is nothing new in it.
-    /// To be called under the lock of the key.
+    /// Returns the encoded result of merging another replica's object with the local copy, or `None` if it contains nothing new.
+    /// Call it under the key's lock.
     pub(super) fn merged(
         &self,
         token: Token,
@@ -138,13 +141,14 @@ impl Replica {
         Ok(Some(if merged == *object { incoming } else { merged.encode() }))
     }
 
-    /// Coordinates a client's write as a replica: discards what it replaces, gives it a dot, queues the result. The [`Submitted`]
-    /// resolves when this node's own copy is durable.
+    /// Coordinates a client's write on a replica of the key: assigns a dot, discards the values that the write replaces, and
+    /// queues the result. The [`Submitted`] resolves when the local copy is durable.
     ///
-    /// If the write is superseded, the object is stored again unchanged: a quorum must have that before the write is acknowledged.
+    /// If the write is superseded, the object is stored again unchanged, because a quorum must have the newer value before the
+    /// write is acknowledged.
     ///
     /// # Errors
-    /// [`ReplicaError`]; nothing was stored.
+    /// [`ReplicaError`]. Nothing is stored in that case.
     pub async fn coordinate(
         &self,
         token: Token,
@@ -156,7 +160,8 @@ impl Replica {
     ) -> Result<(Coordinated, Submitted), ReplicaError> {
         let purpose = if write.payload == Payload::Tombstone { Purpose::Deletion } else { Purpose::Data };
         let reservation = self.committer().reserve_for(purpose, write_bytes(key, write)).await?;
-        // What is written in spite of an undecided batch is to stay, even if that batch is decided later.
+        // A write that ignores an undecided batch needs a later timestamp than the batch, so that it wins even if the batch is
+        // decided afterwards.
         let undecided = match transactions {
             Transactions::Ignored => self.undecided_timestamp(token, key)?,
             Transactions::Refuse { .. } => None,
@@ -177,12 +182,12 @@ impl Replica {
             Ok::<_, ReplicaError>((Some(result.encoded.clone()), result))
         })?;
         self.changes.note(key);
-        // Something is stored in any case.
+        // The closure always stores a value, so `durable` is never `None`.
         Ok((written, durable.ok_or(ReplicaError::RingChanged)?))
     }
 
-    /// The same for a key that this node is no replica of: nothing is known of it, nothing is stored, and the write
-    /// stands beside whatever the replicas have.
+    /// Coordinates a write for a key that this node does not replicate. Nothing is read or stored locally, so the write becomes a
+    /// sibling of any values on the replicas.
     ///
     /// # Errors
     /// [`ReplicaError`].
@@ -195,21 +200,22 @@ impl Replica {
         self.replace(ANYWHERE, key, None, None, write, dating)
     }
 
-    /// An actor that has written nothing, for the transactions of one ballot. Plain writes of this node never continue it.
+    /// Returns a new actor for the transactions of one ballot. Plain writes never reuse it.
     #[must_use]
     pub fn transaction_actor(&self) -> Actor {
         self.actors.of_transactions()
     }
 
-    /// When an actor writes by a [stopped clock](Replica::stopped_clock), after the newest timestamp among its keys.
+    /// Returns the write context for a transaction's actor. Its timestamp comes from a [stopped clock](Replica::stopped_clock),
+    /// and is later than `newest`, the newest timestamp among the transaction's keys.
     #[must_use]
     pub fn by_transaction(&self, actor: Actor, clock: &mut Clock, newest: Option<Hlc>) -> By {
         let timestamp = clock.next_after(0, newest.unwrap_or_default());
         By { actor, timestamp, now_ms: self.now_ms(), level: self.level() }
     }
 
-    /// Executes a change as a transaction, by a [stopped clock](Replica::stopped_clock), unless the object would get too large. Nothing is
-    /// stored. The result is backdated as far as `earliest`.
+    /// Computes the result of a change in a transaction, using a [stopped clock](Replica::stopped_clock), without storing it.
+    /// Rejects the change if the object would become too large. The result is backdated, but not before `earliest`.
     ///
     /// # Errors
     /// [`ReplicaError::Overdue`].
@@ -227,7 +233,7 @@ impl Replica {
             let existed = before.visible(now_ms).is_some();
             return Ok((None, Outcome::Replaced { done: true, existed, before: None }));
         };
-        // An actor counts its first event from the time of the change, which must never go back.
+        // An actor derives its first event counter from the change's timestamp, so that timestamp must never decrease.
         let timestamp = if dating.timestamp().is_some() { clock.next_after(0, dated) } else { dated };
         let (object, outcome) = before.change(change, By { actor, timestamp, now_ms, level: self.level() });
         // A plain write keeps its own timestamp.
@@ -256,7 +262,7 @@ impl Replica {
         let existed = before.visible(self.now_ms()).is_some() && !self.hides(key, before);
         let dated = self.date_write(key, before, undecided, dating)?;
         let timestamp = dated.or(dating.timestamp()).unwrap_or_default();
-        // If a flush has superseded the write, there may be no object. Then the value is stored, and hidden.
+        // If a flush has superseded the write, there may be no object. In that case the value is stored, and the flush hides it.
         if dated.is_none() && stored.is_some() {
             return Ok(Coordinated { object: before.clone(), encoded: before.encode(), timestamp, existed });
         }
@@ -268,7 +274,7 @@ impl Replica {
             Causality::Context(context) => before.put(actor, context, value),
         };
         let (siblings, encoded) = (object.sibling_count(), object.encode());
-        // Together they have to fit a message between nodes.
+        // All siblings together must fit into one message between nodes.
         if siblings > self.siblings_max || (siblings > 1 && encoded.len() > SIBLINGS_BYTES_MAX) {
             self.siblings_refused.fetch_add(1, Ordering::Relaxed);
             return Err(ReplicaError::TooManySiblings { siblings: siblings - 1 });
@@ -277,7 +283,7 @@ impl Replica {
     }
 }
 
-/// What a write takes in the commit queue, about.
+/// Returns the approximate size of a write in the commit queue.
 fn write_bytes(key: &[u8], write: &Write) -> usize {
     let payload = match &write.payload {
         Payload::Bytes(bytes) => bytes.len(),

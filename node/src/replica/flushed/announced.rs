@@ -1,7 +1,7 @@
-//! Flushes that are announced and have no time yet. Transactions on their databases wait for them.
+//! Flushes that have been announced but have no flush time yet. Transactions on the affected databases wait for them.
 //!
-//! Otherwise a key that is changed all the time would outlive a flush: a change between the moment at which the time is chosen and the
-//! moment at which it is known here has a later timestamp, and carries on what the key held.
+//! Otherwise a frequently updated key would survive a flush. A transaction that runs after the flush time is chosen, but before
+//! this node learns it, would carry the old value forward under a later timestamp.
 
 use crate::fault_injection;
 use annulus_redis::database::Database;
@@ -11,7 +11,8 @@ use std::collections::VecDeque;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-/// Most announcements that are kept. The oldest is forgotten: its flush then does not count this node.
+/// Maximum number of pending announcements. Beyond it, the oldest is dropped, and its flush does not count this node as
+/// successful.
 const ANNOUNCED_MAX: usize = 256;
 
 /// The flushes that this node waits for.
@@ -21,15 +22,15 @@ pub struct AnnouncedFlushes(Mutex<VecDeque<Announcement>>);
 #[derive(Clone)]
 struct Announcement {
     id: u64,
-    /// `None`: all of them.
+    /// `None` means all databases.
     database: Option<Database>,
-    /// From then on, transactions go on without the flush: its coordinator may be gone.
+    /// The deadline after which transactions stop waiting, because the flush's coordinator may have failed.
     until: Instant,
     ended: CancellationToken,
 }
 
 impl AnnouncedFlushes {
-    /// Has transactions wait for a flush of one database, or of all.
+    /// Makes transactions wait for a flush of one database, or of all databases.
     pub fn announce(&self, id: u64, database: Option<Database>, until: Instant) {
         let mut announced = self.0.lock();
         if announced.len() == ANNOUNCED_MAX {
@@ -38,15 +39,17 @@ impl AnnouncedFlushes {
         announced.push_back(Announcement { id, database, until, ended: CancellationToken::new() });
     }
 
-    /// Lets transactions go on. Returns whether all of them have waited since the flush was announced.
+    /// Releases the transactions that wait for a flush. Returns whether transactions were blocked for the whole time since its
+    /// announcement.
     pub fn end(&self, id: u64) -> bool {
         let mut announced = self.0.lock();
         let at = announced.iter().position(|announcement| announcement.id == id);
         at.and_then(|at| announced.remove(at)).inspect(|announcement| announcement.ended.cancel()).is_some()
     }
 
-    /// Waits for the flushes that are announced by now and concern one of these keys. To be awaited after this node's clock has passed the
-    /// time of a transaction, and before the keys are read for it: a flush that is announced later has a later time.
+    /// Waits for the flushes announced so far that affect any of these keys. Call it after this node's clock has passed the
+    /// transaction's timestamp, and before reading the keys. A flush that is announced later then gets a later time than the
+    /// transaction.
     pub async fn wait<'a>(&self, keys: impl Iterator<Item = &'a Bytes> + Clone) {
         if fault_injection::is("flushed-value-changed") {
             return;
@@ -70,7 +73,7 @@ mod tests {
     use std::time::Duration;
 
     #[tokio::test(start_paused = true)]
-    async fn a_flush_holds_up_its_own_database_for_a_while_and_learns_if_that_was_too_short() {
+    async fn announced_flush_blocks_only_its_database_and_reports_a_timeout() {
         let (flushes, began) = (AnnouncedFlushes::default(), Instant::now());
         let (keys, until) = ([Bytes::from_static(b"key")], began + Duration::from_secs(1));
         flushes.announce(1, Database::numbered(1), until);

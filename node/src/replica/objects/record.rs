@@ -1,39 +1,41 @@
-//! How all writes are computed and queued: a record and the objects that change with it, in one commit, so that a crash leaves all of it
-//! or nothing. A plain write is a record without objects.
+//! Computes and queues every write. A write consists of a record and the objects that change with it, and is committed
+//! atomically. For a plain write, the record is the object itself and there are no other objects.
 
 use super::{Hashed, Objects, in_one_allocation};
 use crate::storage::{Change, EngineError, Reservation, Submitted};
 use bytes::Bytes;
 
-/// What is to become of a record.
+/// An update of a record.
 pub struct RecordChange<R> {
-    /// What to store in its place; `None`: it stays as it is.
+    /// The new value of the record, or `None` to leave it unchanged.
     pub record: Option<Bytes>,
-    /// Objects that come with it, each under a key of its own.
+    /// The objects to merge in the same commit, with their keys, which must be distinct.
     pub objects: Vec<(Bytes, Bytes)>,
-    /// For the caller.
+    /// The result to return to the caller.
     pub result: R,
 }
 
 impl Objects {
-    /// Looks at the newest value of a key, which cannot change meanwhile.
+    /// Calls `look` with the newest value of a key, while holding the key's lock.
     ///
     /// # Errors
-    /// When the engine cannot be read.
+    /// Fails if the engine cannot be read.
     pub fn look<R>(&self, key: &[u8], look: impl FnOnce(Option<Bytes>) -> R) -> Result<R, EngineError> {
         let shard = self.overlay.shard(key).lock();
         let current = self.current(&shard, key)?;
         Ok(look(current.map(|known| known.value)))
     }
 
-    /// Changes a record that is kept here, and objects that are kept elsewhere: `decide` sees the record and says what comes,
-    /// `merge` sees the newest value of each object and says what to store in its place, `None` to leave it as it is.
+    /// Atomically updates a record in this keyspace and objects in the keyspace of `objects`. `decide` receives the record, and
+    /// returns its update and the incoming objects. `merge` receives the newest value of each of those objects, and returns the
+    /// value to store, or `None` to leave it unchanged.
     ///
-    /// Both run under the locks of what they see, as in [`Objects::update`]. The record is locked first; never lock one
-    /// while an object is locked. `None`: there was nothing to change, and what is here is durable.
+    /// Both callbacks run under the locks of their keys, as in [`Objects::update`]. The record is locked first; to avoid
+    /// deadlocks, never lock a record while holding an object's lock. Returns no future if nothing changed and the record is
+    /// already durable.
     ///
     /// # Errors
-    /// Those of the engine, of `decide` and of `merge`; nothing was changed.
+    /// Fails if the engine cannot be read, or if `decide` or `merge` fails. Nothing is changed in that case.
     pub fn update_with<R, E: From<EngineError>>(
         &self,
         key: Bytes,
@@ -50,7 +52,7 @@ impl Objects {
         let mut places: Vec<usize> = incoming.iter().map(|(key, _)| objects.overlay.shard_index(key)).collect();
         places.sort_unstable();
         places.dedup();
-        // In their order, as everybody who locks several.
+        // Always lock shards in ascending order, to avoid deadlocks.
         let mut shards: Vec<_> = places.iter().map(|&place| objects.overlay.shards[place].lock()).collect();
         let at = |key: &Bytes| places.partition_point(|&place| place < objects.overlay.shard_index(key));
         let mut merged = Vec::with_capacity(incoming.len());
@@ -77,8 +79,8 @@ impl Objects {
             self.account(&key, before.as_ref(), Some(&known), &mut log);
             (known, key)
         });
-        // What is only pending is queued once more, so that a caller that is told "unchanged" is not told so of something that a
-        // failing commit may still take away.
+        // If the record is unchanged but still pending, queue it again so that the caller can wait for it. Otherwise the caller
+        // would treat a value as durable that a failed commit could still roll back.
         if let Some((known, key)) = record.or(pending.map(|known| (known, key))) {
             let value = known.value.clone();
             changes.push(Change::Put { space: self.overlay.space, key: key.clone(), value });
