@@ -1,4 +1,5 @@
-//! A request is executed by the ring in force. If that changes the lists of its keys before anything is done, the request begins again.
+//! Request retries. A request executes against the current ring, and restarts if the preference lists of its keys change before
+//! it takes effect.
 
 use super::{Coordinator, RequestError};
 use crate::config::Limits;
@@ -11,43 +12,44 @@ use std::future::Future;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
-/// Pause between two attempts.
+/// Delay between two attempts.
 pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(5);
 
-/// Why an attempt to carry a request out has ended.
+/// The reason why an attempt to execute a request failed.
 #[derive(Clone, Debug)]
 pub(super) enum AttemptError {
-    /// The request begins anew, by the ring that is in force then. What was done may be done once more.
+    /// Retry the request with the ring that is current by then. Any work that was already done is safe to repeat.
     Retry,
-    /// The same once the ring of this epoch is here, in which the lists of its keys are others.
+    /// The preference lists of the keys differ in the ring with this epoch. Retry once that ring is installed.
     RingChanged(u64),
-    /// The timestamp of a write was refused. One just after this would be accepted.
+    /// The write's timestamp was rejected. A timestamp just after this one would be accepted.
     Overdue(Hlc),
     /// The request failed.
     Request(RequestError),
 }
 
-/// Why a ballot has ended.
+/// The reason why a ballot ended.
 pub(super) enum BallotError {
-    /// The leader has to prepare a higher one: another leader has taken over, or a commit has failed here.
+    /// The leader must prepare a higher ballot, because another leader has taken over or a local commit has failed.
     Overtaken,
-    /// The keys have to be read from a quorum first: other holders have other copies of them, or their database was flushed.
+    /// The keys must first be read from a quorum, because other replicas have different copies or the keys' database was flushed.
     Differs,
-    /// Too many disks are full. `why`: what one of the holders says. `is_accepted`: another one has accepted the batch.
+    /// Too many disks are full. `why` is the error from one of the replicas. `is_accepted` is true if another replica has
+    /// accepted the batch.
     DiskFull { why: String, is_accepted: bool },
     /// The slot has an intent whose outcome this node has to learn first.
     InDoubt(Condition),
-    /// Other slots are not available to the batch. Nothing was written.
+    /// Other slots that the batch needs are unavailable. Nothing was written.
     Blocked(Blocked),
-    /// It could not continue.
+    /// The attempt failed for another reason.
     Failed(AttemptError),
 }
 
 /// Why a batch could not read or prepare other slots.
 pub(super) enum Blocked {
-    /// These slots refused or did not answer. With an `error`, the transactions that need them fail. Otherwise they retry.
+    /// These slots refused or did not respond. If `error` is set, the transactions that need them fail. Otherwise they retry.
     By { slots: BTreeSet<u16>, error: Option<RequestError> },
-    /// Their keys hold more than a batch may read.
+    /// The values of the keys exceed the amount that a batch may read.
     TooLarge,
 }
 
@@ -68,7 +70,8 @@ impl<E: Into<AttemptError>> From<E> for BallotError {
 }
 
 impl AttemptError {
-    /// The same where the request may have taken place before. Refusals say that it has not.
+    /// Adjusts this error for a request that an earlier attempt may have executed. A rejection implies that nothing was executed,
+    /// so it becomes `Unavailable`.
     pub(super) fn after_unknown(self) -> Self {
         match self {
             Self::Retry
@@ -83,7 +86,7 @@ impl AttemptError {
     }
 }
 
-/// How long a node waits for another one that writes for it.
+/// Returns the timeout for a write that is forwarded to another node.
 pub(super) fn forward_timeout(limits: &Limits) -> Duration {
     limits.replica_timeout * 2
 }
@@ -105,7 +108,7 @@ impl From<ReplicaError> for AttemptError {
 }
 
 impl Coordinator {
-    /// Carries a request out, and anew each time that an attempt asks for it, for as long as a request may take.
+    /// Executes a request, and retries it after each retryable error until the request timeout expires.
     pub(super) async fn retry_on_new_ring<T, F>(&self, attempt: impl Fn() -> F) -> Result<T, RequestError>
     where
         F: Future<Output = Result<T, AttemptError>>,
@@ -130,12 +133,12 @@ impl Coordinator {
     }
 }
 
-/// What a peer is told of a request that makes no sense.
+/// Returns the reply to an invalid request from a peer.
 pub(super) fn invalid(error: impl std::fmt::Display) -> reply::Result {
     failed(failure::Code::Invalid, &error.to_string())
 }
 
-/// What it is told of one that has failed.
+/// Returns the reply to a failed request from a peer.
 pub(super) fn failed(code: failure::Code, message: &str) -> reply::Result {
     reply::Result::Failure(Failure { code: code as i32, message: message.to_owned(), ..Failure::default() })
 }

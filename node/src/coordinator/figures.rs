@@ -1,4 +1,4 @@
-//! How a node is doing: what it tells of itself, and what it is told of the others.
+//! Node statistics: reports those of this node, and collects those of the other nodes.
 
 use super::{Coordinator, KeyValue, Overview};
 use annulus_proto::uuid_bytes;
@@ -6,13 +6,13 @@ use annulus_proto::v1::{Describe, NodeFigures, reply, request::Operation};
 use dynamo::preference::MemberIndex;
 use std::time::Duration;
 
-/// How long a node that has just started waits for others before it takes clients without them.
+/// How long a newly started node waits for its peers before it accepts clients without them.
 const STARTUP_PEER_WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// A store that knows how each of its nodes is doing.
+/// A store that can report statistics (*figures*) for each of its nodes.
 #[tonic::async_trait]
 pub trait Figures: KeyValue {
-    /// Figures of every node that answers in time, for the ring page.
+    /// Returns the statistics of every node that responds in time, for the ring's web page.
     async fn figures(&self) -> Vec<NodeFigures>;
 }
 
@@ -46,14 +46,14 @@ impl Coordinator {
         }
     }
 
-    /// What this node tells another one.
+    /// Returns this node's statistics in reply to a peer's `Describe` request.
     pub(super) async fn figures_for(&self, asked: &Describe) -> reply::Result {
         let away = asked.away.iter().filter_map(|&member| u16::try_from(member).ok().map(MemberIndex)).collect();
         let keys_without_away = self.count_own_keys(&away).await.ok();
         reply::Result::Figures(NodeFigures { keys_without_away, ..self.own_figures() })
     }
 
-    /// The figures that INFO shows. Metrics, the ring page and the status for the operator take them from here, too.
+    /// Returns the statistics for `INFO`. The metrics, the ring's web page and the status for the operator also use them.
     pub(crate) fn describe(&self) -> Overview {
         let parts = &self.parts;
         let installed = parts.ring.load();
@@ -81,7 +81,8 @@ impl Coordinator {
         }
     }
 
-    /// A node that has just started is sent no clients before it has met half of the others, or given up waiting for them.
+    /// Whether this node has connected to half of its peers, or has stopped waiting for them. Until then, it is not ready for
+    /// clients.
     fn has_met_enough(&self) -> bool {
         let peers = self.parts.peers.all();
         let met = peers.iter().filter(|peer| peer.is_up()).count();

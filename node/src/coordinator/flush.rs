@@ -1,11 +1,12 @@
-//! Flushing a database: all nodes hide what it held until a time; see `replica/flushed.rs`.
+//! Flushing a database: every node hides the database's values up to a cutoff timestamp. See `replica/flushed.rs`.
 //!
-//! Nodes are asked twice. The first message announces the flush: each node holds up transactions on the database, and tells its time. The
-//! second hides all that is as old as the latest of these times, and lets transactions go on.
+//! A flush has two phases. The first message announces it: each node blocks transactions on the database and returns its clock.
+//! The second message sets the cutoff to the latest of these clocks, and unblocks transactions.
 //!
-//! So nothing that was there is carried on. A transaction is dated before it reads, and it reads at a majority, of which at least one node
-//! has had both messages. If it read there before the first, that node has told a later time, and what it writes is hidden. Otherwise it has
-//! waited for the second, and begins anew.
+//! This keeps transactions from carrying flushed data into new values. A transaction takes its timestamp before it reads, and it
+//! reads from a majority, which includes at least one node that receives both messages. If the transaction read from that node
+//! before the first message, the node returned a later time, so the transaction's writes are hidden. Otherwise the transaction
+//! waited for the second message, and restarts.
 
 use super::attempt::{failed, forward_timeout};
 use super::{Coordinator, RequestError};
@@ -27,27 +28,29 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
-/// A time is so much later than the latest that was told, in milliseconds: a transaction may give many timestamps at once.
+/// Margin between the latest reported clock and the cutoff, in milliseconds. It is needed because a transaction may issue many
+/// timestamps from one clock reading.
 const LATER_MS: u64 = 1;
 
-/// What time it is at those who have answered.
+/// The cutoff of a flush, computed from the clocks that the nodes reported.
 struct Times {
-    /// Later than that of any clock that most others find right.
+    /// Later than every reported clock, except those that are far ahead of the median.
     latest: Hlc,
-    /// Whether that is so of all.
+    /// Whether `latest` is later than all reported clocks, without exception.
     is_of_all: bool,
 }
 
-/// What members have answered to one message.
+/// The members' responses to one message.
 #[derive(Default)]
 struct Answers {
     times: BTreeMap<MemberIndex, Hlc>,
-    /// The others, each with its name and the reason.
+    /// The members that failed to respond, each with its name and the reason.
     missing: BTreeMap<MemberIndex, String>,
 }
 
 impl Coordinator {
-    /// Hides what one database holds, or what all do. `false`: keys may be left, since not all nodes know how, or clocks are apart.
+    /// Hides the contents of one database, or of all databases. Returns `false` if keys may remain, because the ring's data level
+    /// is too old for such a flush or a clock is far ahead.
     pub(super) async fn flush_everywhere(&self, database: Option<Database>) -> Result<bool, RequestError> {
         if self.installed()?.view.ring().level < LEVEL_NOTES {
             return Ok(false);
@@ -58,10 +61,10 @@ impl Coordinator {
         };
         let (id, limits) = (rand::random(), &self.parts.limits);
         let announced = AnnounceFlush { id, database: database.map(|database| database.number().into()) };
-        // Transactions wait meanwhile, so a node that hangs is soon given up.
+        // Transactions are blocked during this phase, so use the short timeout in case a node hangs.
         let announced = self.tell_all(&Operation::AnnounceFlush(announced), limits.replica_timeout).await?;
         if let Err(error) = self.check_majorities(&announced) {
-            // Nothing is hidden, and transactions go on.
+            // Cancel the flush: hide nothing, and unblock transactions.
             self.tell_all(&Operation::Flush(Flush { id, until: Vec::new() }), limits.replica_timeout).await?;
             return Err(error);
         }
@@ -72,22 +75,23 @@ impl Coordinator {
             self.parts.replica.flush(&flush.until).await?;
         }
         let mut flushed = self.tell_all(&Operation::Flush(flush), forward_timeout(limits)).await?;
-        // The flush may be earlier than what was read at a node whose time came too late.
+        // Do not count nodes that missed the first phase. A transaction that read from one of them may be later than the cutoff.
         flushed.times.retain(|member, _| announced.times.contains_key(member));
         flushed.missing.extend(announced.missing);
         self.check_majorities(&flushed)?;
         if !flushed.missing.is_empty() {
-            // A node that reads keys alone hears of it when it renews its lease.
+            // A node with a read lease learns of the flush when it renews the lease.
             tokio::time::sleep(READ_LEASE_TERM).await;
         }
         Ok(times.is_of_all)
     }
 
-    /// Learns of all acknowledged flushes, which this node may have missed while it was paused or cut off. Reads and transactions do so
-    /// from their quorums; this is for requests that have none.
+    /// Learns of all acknowledged flushes, which this node may have missed while it was paused or partitioned. Reads and
+    /// transactions learn of them from their quorums, so this is for requests without a quorum.
     ///
-    /// A flush has reached a majority of every preference list, and replies carry the flush times of their sender. So half of any one list
-    /// is enough, and a peer that hangs delays nothing. If too few answer, the caller continues with what this node knows.
+    /// A flush has reached a majority of every preference list, and replies carry the flush times of their sender. Replies from
+    /// half of any one list are therefore enough, and a peer that hangs causes no delay. If too few respond, the caller continues
+    /// with the flushes that this node knows.
     pub(super) async fn catch_up_on_flushes(&self, installed: &Installed) {
         let (peers, is_me) = (&self.parts.peers, |member: &&MemberIndex| installed.me == Some(**member));
         let is_up =
@@ -102,7 +106,7 @@ impl Coordinator {
         let _ = timeout(self.parts.limits.replica_timeout, answers.take(needed).count()).await;
     }
 
-    /// Tells all members that can be reached.
+    /// Sends a message to all reachable members, and collects their responses.
     async fn tell_all(&self, message: &Operation, wait_max: Duration) -> Result<Answers, RequestError> {
         let installed = self.installed()?;
         let tell = async |member: &Member| {
@@ -119,8 +123,8 @@ impl Coordinator {
         Ok(answers)
     }
 
-    /// Checks that so many holders of each key have answered as have to accept a transaction: no read and no write misses them all. Others
-    /// learn of a flush with the first answer of one that knows it.
+    /// Checks that, in every partition, enough replicas have responded to accept a transaction, so that every read and write
+    /// quorum includes one of them. The other nodes learn of the flush from their first reply from a node that knows of it.
     fn check_majorities(&self, Answers { times, missing }: &Answers) -> Result<(), RequestError> {
         let installed = self.installed()?;
         let ring = installed.view.ring();
@@ -150,7 +154,7 @@ impl Coordinator {
                 let peer = self.parts.peers.by_incarnation(member.incarnation);
                 let peer = peer.ok_or_else(|| PeerError::Down.to_string())?;
                 if !peer.is_up() {
-                    // If it only hangs, it may find the announcement when it goes on.
+                    // Send the second message anyway: a peer that only hangs may still receive the announcement when it resumes.
                     if matches!(message, Operation::Flush(_)) {
                         let _ = peer.send(Bytes::new(), 0, message, drop);
                     }
@@ -166,14 +170,14 @@ impl Coordinator {
         }
     }
 
-    /// Holds up transactions, and tells the time.
+    /// Handles the first phase: blocks transactions, and returns this node's clock.
     pub(super) fn announce_flush_here(&self, AnnounceFlush { id, database }: AnnounceFlush) -> reply::Result {
         let (replica, until) = (&self.parts.replica, Instant::now() + forward_timeout(&self.parts.limits));
         replica.announced_flushes().announce(id, database.and_then(Database::numbered), until);
         reply::Result::Now(replica.now().0)
     }
 
-    /// Hides what was there, and lets transactions go on.
+    /// Handles the second phase: hides the values up to the cutoff, and unblocks transactions.
     pub(super) async fn flush_here(&self, flush: &Flush) -> reply::Result {
         let replica = &self.parts.replica;
         let stored = replica.flush(&flush.until).await;
@@ -188,7 +192,8 @@ impl Coordinator {
     }
 }
 
-/// Whether a peer answers an empty read. It may have closed its stream while this node was paused, so a lost request is sent again.
+/// Returns whether a peer responds to an empty read. The peer may have closed its stream while this node was paused, so a lost
+/// request is sent again.
 async fn ping(peer: Arc<Peer>) -> bool {
     let request = || peer.request(Bytes::new(), 0, Operation::Read(Read::default()));
     match request().await {
@@ -198,7 +203,7 @@ async fn ping(peer: Arc<Peer>) -> bool {
 }
 
 impl Times {
-    /// A clock that is far ahead of most others does not count.
+    /// Computes the cutoff, ignoring clocks that are far ahead of the median.
     fn of(mut told: Vec<Hlc>) -> Self {
         told.sort_unstable();
         let middle = told.get(told.len().saturating_sub(1) / 2).copied().unwrap_or_default();
@@ -213,7 +218,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_clock_that_is_far_ahead_takes_no_database_with_it() {
+    fn flush_cutoff_ignores_clocks_that_are_far_ahead() {
         let at = |ms| Hlc::from_wall(1_000_000_000 + ms);
         let of = |told: &[u64]| {
             let Times { latest, is_of_all } = Times::of(told.iter().map(|&ms| at(ms)).collect());

@@ -1,4 +1,4 @@
-//! What this node does for its peers: for their coordinators, and as a leader or holder of hash slots.
+//! Handles requests from peers: as a replica for their coordinators, and as the leader or a replica of hash slots.
 
 use super::attempt::{AttemptError, failed, invalid};
 use super::slot::{Body, CONCLUDED_AT_ONCE, Transaction, preference_list};
@@ -30,10 +30,10 @@ use std::sync::Arc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Response, Status, Streaming};
 
-/// How often a peer's read begins anew because a commit has failed here meanwhile.
+/// Maximum number of attempts at a peer's read. The read restarts if a local commit fails while it runs.
 const READS_MAX: usize = 10;
 
-/// Most bytes of objects that are sent together.
+/// Maximum total size of the objects in one reply.
 const FOUND_BYTES_MAX: usize = 1 << 20;
 
 impl RequestHandler for Coordinator {
@@ -52,7 +52,7 @@ impl RequestHandler for Coordinator {
     }
 }
 
-/// What is too much for a stream of requests.
+/// Bulk operations, which are too large for the shared request stream.
 #[tonic::async_trait]
 impl Peer for Coordinator {
     async fn page(&self, request: tonic::Request<PageRequest>) -> Result<Response<PageReply>, Status> {
@@ -90,7 +90,7 @@ impl Peer for Coordinator {
 }
 
 impl Coordinator {
-    /// An error is the answer, too.
+    /// Executes a request. The `Err` variant also holds a reply for the peer.
     async fn carry_out(&self, request: Request) -> Result<Handled, reply::Result> {
         let Request { key, placement_epoch, knows_readers, operation, .. } = request;
         let installed = self.parts.ring.load();
@@ -99,7 +99,7 @@ impl Coordinator {
         let token = installed.view.token(&key);
         let replica = &self.parts.replica;
         let refused = |error| self.refusal(error);
-        // What takes long is boxed, so that the rest is no larger for it.
+        // Long-running operations are boxed to keep this future small.
         let answer = match operation {
             Some(Operation::Store(object)) => {
                 let durable = replica.merge(token, &key, object, placement_epoch).await.map_err(refused)?;
@@ -157,7 +157,7 @@ impl Coordinator {
         answer.map(Handled::Done)
     }
 
-    /// Keeps an object for a member that cannot be reached.
+    /// Stores a hint for an unreachable member.
     async fn hold_for(
         &self,
         installed: &Installed,
@@ -165,7 +165,7 @@ impl Coordinator {
         key: &Bytes,
         hint: Hint,
     ) -> Result<Handled, reply::Result> {
-        // A sender that is behind may take this node for one that stays; what is kept here could go with it.
+        // A sender with an old ring may not know that this node is leaving. Hints stored here could be lost when it is removed.
         if !installed.me.is_some_and(|me| installed.view.owns(me)) {
             return Err(failed(failure::Code::NotAReplica, "this node stands in for nobody"));
         }
@@ -175,7 +175,7 @@ impl Coordinator {
         Ok(stored(held.filter(|_| !fault_injection::is("hint-counted-before-sync")), Stored::default()))
     }
 
-    /// The objects here that are others than the asker has, once they may be told.
+    /// Returns the local objects that differ from the requester's copies, after waiting for undecided transactions on their keys.
     async fn read_for(&self, installed: &Installed, read: &Read) -> Result<reply::Result, ReplicaError> {
         self.parts.replica.prefetch(read.items.iter().map(|item| &item.key)).await;
         for _ in 0..READS_MAX {
@@ -184,7 +184,7 @@ impl Coordinator {
                 self.parts.replica.wait_until_readable(key).await?;
             }
             let found = self.find(installed, read)?;
-            // Else what a transaction was answered to have written may have been taken back meanwhile.
+            // A failed commit may have rolled back the writes of an acknowledged transaction during the read.
             if self.parts.replica.failed_commits() == failed_commits {
                 return Ok(found);
             }
@@ -219,7 +219,7 @@ impl Coordinator {
         Ok(reply::Result::Found(Found { objects, readers }))
     }
 
-    /// Coordinates a write for a node that is no replica of its key.
+    /// Coordinates a write for a node that is not a replica of its key.
     async fn coordinate_for(
         &self,
         installed: &Arc<Installed>,
@@ -230,7 +230,7 @@ impl Coordinator {
         if !installed.me.is_some_and(|me| placement.names(me)) {
             return Err(failed(failure::Code::NotAReplica, "this node is no replica of the key"));
         }
-        // Nodes of earlier versions have any holder of the key carry out a change. Later ones send a transaction to the leader.
+        // Older releases send a change to any replica of the key. Newer ones send a transaction to the leader.
         if let Some(change) = message.change {
             let body = self.decode_change(change)?;
             let transaction = Transaction::new(body, wanted(message.replicas));
@@ -246,7 +246,7 @@ impl Coordinator {
         let timestamps = Timestamps::received(dating);
         let written = async {
             let written = self.coordinate(installed, key, &write, options, &timestamps).await;
-            // A transaction that was given up may still execute the write, so the sender must not be told that nothing was done.
+            // A transaction that timed out may still execute the write, so the reply must not claim that nothing was written.
             let written = written.map_err(|error| match (error, timestamps.here()) {
                 _ if timestamps.may_be_applied() => outcome_unknown().into(),
                 (AttemptError::Retry | AttemptError::RingChanged(_), left @ Dating::Within(span))
@@ -268,7 +268,7 @@ impl Coordinator {
         self.coordinated(written).await
     }
 
-    /// The answer to a node that had this one coordinate something.
+    /// Runs a forwarded request within the request timeout, and returns the reply for the forwarding node.
     async fn coordinated(
         &self,
         work: impl Future<Output = Result<Coordinated, AttemptError>>,
@@ -276,7 +276,7 @@ impl Coordinator {
         self.in_time(work).await.map(reply::Result::Coordinated).map_err(|error| self.reply_to(&error))
     }
 
-    /// The answer if an attempt has ended here.
+    /// Converts the error of a local attempt into a reply.
     fn reply_to(&self, error: &AttemptError) -> reply::Result {
         match error {
             AttemptError::Retry | AttemptError::RingChanged(_) => self.stale(),
@@ -291,7 +291,7 @@ impl Coordinator {
         Ok(Body::Change(Box::new(change)))
     }
 
-    /// Answers the leader of a slot as one of its replicas.
+    /// Responds to the leader of a slot as one of its replicas.
     async fn answer_ballot(&self, ballot: &Ballot, placement_epoch: u64) -> Result<Handled, reply::Result> {
         let slot = u16::try_from(ballot.slot).ok().filter(|slot| *slot < SLOTS);
         let slot = slot.ok_or_else(|| failed(failure::Code::Invalid, "there is no such hash slot"))?;
@@ -319,7 +319,7 @@ impl Coordinator {
         outcome.map(reply::Result::IsCommitted).map_err(|error| self.reply_to(&error))
     }
 
-    /// Has a batch decided by the lists in force on each slot of a partition that this node remembers transactions on.
+    /// Has the current preference lists decide a batch on each slot of a partition for which this node has a transaction record.
     async fn conclude_for(
         &self,
         installed: &Installed,
@@ -336,7 +336,7 @@ impl Coordinator {
         concluded.map(|()| reply::Result::Stored(Stored::default())).map_err(|error| self.reply_to(&error))
     }
 
-    /// Carries a transaction out for a node that does not coordinate its slot.
+    /// Executes a transaction that another node has forwarded to this one as the slot's leader.
     async fn transact_for(
         &self,
         installed: &Arc<Installed>,
@@ -395,7 +395,7 @@ fn stored(durable: Option<Submitted>, answer: Stored) -> Handled {
     }
 }
 
-/// How many replicas a request wants; zero: as many as the cluster says.
+/// Decodes the number of replicas that a request asks for. Zero means the cluster's default.
 fn wanted(replicas: u32) -> Option<u8> {
     u8::try_from(replicas).ok().filter(|&replicas| replicas > 0)
 }

@@ -1,4 +1,4 @@
-//! Forwarding: a write to a replica of its key, and a transaction to the leader of its hash slot.
+//! Forwards a write to a replica of its key, or a transaction to the leader of its hash slot.
 
 use super::attempt::{AttemptError, forward_timeout};
 use super::timestamps::{DatingFields, Timestamps};
@@ -13,11 +13,12 @@ use dynamo::preference::MemberIndex;
 use std::time::Duration;
 
 impl Coordinator {
-    /// Asks some members in turn, those that can be reached first. One that was lost only just now is waited for.
+    /// Forwards a request to `members`, one at a time, starting with the reachable ones. It waits for a member that has only just
+    /// disconnected. Returns `None` if no member has responded.
     ///
-    /// A member that fails after it was sent the request may have executed it, or may do so later. So the next is asked only if the request
-    /// is `repeatable`: a plain write, which its timestamp keeps from taking effect twice. `None`: no member has answered. Boxed, so that
-    /// a request which is not forwarded is no larger for it. `timeout` applies to a request that is not repeatable.
+    /// A member that fails after it was sent the request may have executed it, or may do so later. The next member is therefore
+    /// tried only if the request is `repeatable`: a plain write, whose timestamp keeps it from taking effect twice. `timeout`
+    /// applies to requests that are not repeatable. The result is boxed to keep the futures of local requests small.
     pub(super) async fn forward(
         &self,
         installed: &Installed,
@@ -77,7 +78,7 @@ impl Coordinator {
     }
 }
 
-/// Whether a request may have been carried out that was answered so, or may be later.
+/// Returns whether, given this response, the request may have been executed or may still be executed.
 fn leaves_open(answer: &Answer) -> bool {
     match answer {
         Ok(reply::Result::Failure(failure)) => {
@@ -97,7 +98,7 @@ fn set_dating(request: &mut Operation, dating: Dating) {
     }
 }
 
-/// The error for a request that could not be sent to any of these members.
+/// Returns the error for a request that could not be sent to any of these members.
 pub(super) fn unreachable(installed: &Installed, members: &[MemberIndex]) -> RequestError {
     let names: Vec<&str> = members.iter().map(|&member| installed.name(member)).collect();
     RequestError::Unavailable { got: 0, need: 1, missing: format!("{} (unreachable)", names.join(", ")) }

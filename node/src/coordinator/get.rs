@@ -1,9 +1,9 @@
-//! A read: this node's own copy, if it has one, and those of as many other replicas as r requires. They are sent the hash of the own copy,
-//! and return theirs only if it differs (Cassandra's digest reads). Keys that are requested together and have the same replicas share
-//! these messages.
+//! Quorum reads. The coordinator reads its local copy, if it has one, and queries other replicas until it has r responses. It
+//! sends them the hash of the local copy, and they return their copy only if it differs (Cassandra's digest reads). Keys that are
+//! requested together and have the same replicas share these messages.
 //!
-//! `repair` merges the answers, and makes sure that later reads find the result. `fallbacks` completes a read when too few replicas are up.
-//! `large` fetches large objects a few at a time.
+//! `repair` merges the responses, and ensures that later reads find the result. `fallbacks` completes a read when too few
+//! replicas are up. `large` fetches large objects a few at a time.
 
 mod fallbacks;
 mod large;
@@ -30,76 +30,77 @@ use std::task::{Poll, Waker};
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
-/// How often it is looked whether a replica that was asked has stalled, so that another one is asked as well.
+/// Interval between checks for a stalled replica. A stall triggers a hedged read from another replica.
 const LOOK_PAUSE: Duration = Duration::from_millis(100);
 
-/// A key that is read, and where.
+/// A key to read, and its placement.
 struct KeyRead {
     key: Bytes,
     token: Token,
-    /// Epoch since which the list is what it is.
+    /// The epoch in which the key's preference list last changed.
     placement_epoch: u64,
-    /// How many replicas are asked.
+    /// Number of responses required.
     needed: usize,
-    /// Whether this node may read it alone by a lease.
+    /// Whether this node is eligible for a read lease on the key.
     may_have_lease: bool,
-    /// `None`: this node is no replica, or a transaction on the key stays undecided here.
+    /// `None` if this node is not a replica, or if a transaction on the key remains undecided here.
     own_copy: Option<Readable>,
 }
 
-/// This node's copy of a key may be shown, unless more commits have failed once it is read: these may have taken back an answered
-/// transaction.
+/// Permission to return the local copy of a key, provided that no more commits have failed by the time it is read. A failed
+/// commit may have rolled back an acknowledged transaction.
 #[derive(Clone, Copy)]
 struct Readable {
     failed_commits: u64,
 }
 
-/// Keys that are read at the same replicas, until the last of these has answered. Almost always it is one key.
+/// A read of keys that have the same replicas, almost always a single key. It lives until the last replica has responded.
 struct QuorumRead {
     coordinator: Coordinator,
     installed: Arc<Installed>,
     keys: Vec<KeyRead>,
-    /// Whether fallbacks may answer for others. Only of one key: others of the same replicas may have other fallbacks.
+    /// Whether fallbacks may respond in place of replicas. Only for a single key, because keys with the same replicas may have
+    /// different fallbacks.
     sloppy: bool,
     began: Instant,
-    /// What is here of each key, if this node is a replica: the others send only what differs from it.
+    /// The local copy of each key, if this node is a replica. The other replicas send only the copies that differ.
     here: Option<Vec<Hashed>>,
     state: Mutex<State>,
-    /// Until what was read has been used for repair.
+    /// Held until read repair has finished with the objects that were read.
     operation: OperationGuard,
 }
 
 struct State {
     quorum: ReadQuorum,
-    /// Members that were not asked.
+    /// Members that have not been queried yet.
     next: Vec<MemberIndex>,
-    /// What members have that differs from what is here.
+    /// Each member's objects that differ from the local copies.
     answers: Vec<(MemberIndex, Vec<found::Object>)>,
-    /// Nodes that read one of the keys alone, by a lease of a replica that has answered.
+    /// Nodes that hold a read lease on one of the keys, granted by a replica that has responded.
     readers: Vec<NodeId>,
     failures: Vec<String>,
     /// Replicas that cannot read their disks.
     broken: Vec<MemberIndex>,
-    /// Whether a replica cannot answer for the moment, as while it waits for an undecided transaction.
+    /// Whether a replica is temporarily unable to respond, for example because it waits for an undecided transaction.
     is_any_waiting: bool,
-    /// Whether a replica is up, and has no room for the request. Trying again at once would add to its load.
+    /// Whether a replica is up but overloaded. An immediate retry would add to its load.
     is_any_overloaded: bool,
-    /// Whether fallbacks have answered for replicas.
+    /// Whether fallbacks have responded in place of replicas.
     has_fallbacks: bool,
-    /// How many have yet to answer.
+    /// Number of outstanding responses.
     awaited: usize,
-    /// Those that were asked.
+    /// Peers that have been queried.
     asked: Vec<Arc<Peer>>,
-    /// Those to which the stream ended meanwhile. Each is asked once more.
+    /// Members whose stream closed during the read. Each is retried once.
     lost: Vec<MemberIndex>,
-    /// The lists are others in a ring of this epoch.
+    /// The epoch of a ring in which the preference lists have changed.
     newer: Option<u64>,
     /// The client's task, while it waits.
     client: Option<Waker>,
 }
 
 impl Coordinator {
-    /// Reads a key from r replicas, as it is shown.
+    /// Reads a key from r replicas, and returns the object as clients see it.
     pub(super) async fn read(&self, key: Bytes, options: Consistency) -> Result<Object, RequestError> {
         self.retry_on_new_ring(|| self.attempt_read(&key, options)).await
     }
@@ -118,7 +119,7 @@ impl Coordinator {
         Ok(quorum_read.merge(0, &quorum_read.answers()).shown().await?)
     }
 
-    /// Reads a key alone, if there is nothing to wait for.
+    /// Reads a key locally, if that needs no quorum and no waiting.
     pub(super) fn read_now(&self, key: &Bytes, options: Consistency) -> Option<Object> {
         let own_copy = self.wait_for_own_copy(key).now_or_never()?;
         self.check_key(key).ok()?;
@@ -133,14 +134,14 @@ impl Coordinator {
         self.parts.ring.look(read)?
     }
 
-    /// Reads keys, each for itself, all at once.
+    /// Reads keys concurrently and independently of each other.
     pub(super) async fn read_all(
         &self,
         keys: Vec<Bytes>,
         options: Consistency,
     ) -> Vec<Result<Object, RequestError>> {
         if let [key] = &keys[..] {
-            // Most are alone, and need nothing that puts several together.
+            // Most requests have a single key, and need no grouping.
             return vec![self.read(key.clone(), options).await];
         }
         self.parts.replica.prefetch(&keys).await;
@@ -159,7 +160,7 @@ impl Coordinator {
                     }
                 }
                 Err(AttemptError::Retry | AttemptError::RingChanged(_) | AttemptError::Overdue(_)) => {}
-                // Any of several keys may be the reason: each is read by itself.
+                // Any one of the keys may have caused the failure, so each is retried separately.
                 Err(AttemptError::Request(RequestError::Unavailable { .. })) if positions.len() > 1 => {}
                 Err(AttemptError::Request(error)) => {
                     positions.into_iter().for_each(|position| read[position] = Some(Err(error.clone())));
@@ -177,8 +178,9 @@ impl Coordinator {
         read.into_iter().flatten().collect()
     }
 
-    /// Reads what is read here alone, and begins to read the others, each with those that have the same replicas, if this node is
-    /// one of them: then the others have little to send. Returns the positions of the keys of each quorum read.
+    /// Reads locally the keys that need no quorum, and starts quorum reads for the rest. Keys with the same replicas share a
+    /// quorum read if this node is one of those replicas, because the others then have little to send. Returns each quorum read
+    /// with the positions of its keys.
     fn begin_all(
         &self,
         keys: &[Bytes],
@@ -223,7 +225,7 @@ impl Coordinator {
         let list = &placement.preference;
         let needed = replicas(installed, list, options).clamp(1, list.len());
         let own_copy = own_copy.filter(|_| installed.me.is_some_and(|me| list.contains(&me)));
-        // Clients that say how many are to be asked, or trust no clock, have them asked.
+        // Use a quorum if the client specifies the number of replicas, or asks for strict reads, which do not rely on clocks.
         let may_be_alone = own_copy.is_some()
             && options.read.is_none()
             && !options.strict
@@ -238,7 +240,7 @@ impl Coordinator {
         }
     }
 
-    /// Reads a key of which this node is the one replica to be asked. `None`: it is not, or it cannot answer.
+    /// Reads a key locally if r is 1 or this node has a read lease. Returns `None` otherwise, or if the local copy is not usable.
     fn read_alone(&self, installed: &Installed, key_read: &KeyRead) -> Option<Object> {
         let Readable { failed_commits } = key_read.own_copy?;
         let here = Here { epoch: installed.view.epoch(), failed_commits };
@@ -260,7 +262,7 @@ impl QuorumRead {
         keys: Vec<KeyRead>,
         options: Consistency,
     ) -> Arc<Self> {
-        // Before anything is read.
+        // The operation must start before anything is read.
         let operation = coordinator.parts.replica.begin_operation();
         let KeyRead { token, needed, own_copy, .. } = keys[0];
         let list = &installed.placement(token).preference;
@@ -286,7 +288,7 @@ impl QuorumRead {
                 known.map(Option::unwrap_or_default)
             };
             match keys.iter().map(known).collect::<Result<Vec<_>, _>>() {
-                // The read begins anew, as after a change of the ring.
+                // A commit has failed. Restart the read, as after a ring change.
                 Ok(_) if coordinator.parts.replica.failed_commits() != failed_commits => {
                     state.newer = Some(coordinator.parts.ring.epoch());
                 }
@@ -327,7 +329,7 @@ impl QuorumRead {
         quorum_read
     }
 
-    /// Returns once enough have answered. Where a replica has stalled, another one is asked as well.
+    /// Waits until enough replicas have responded. If a replica stalls, it also queries another one.
     async fn wait_for_quorum(self: &Arc<Self>) -> Result<(), AttemptError> {
         let limits = &self.coordinator.parts.limits;
         let until = self.began + limits.request_timeout;
@@ -346,7 +348,7 @@ impl QuorumRead {
                     self.ask_next(&mut state);
                 }
             }
-            // Boxed, so that a read that needs no fallbacks is no larger for it.
+            // Boxed to keep the future small for reads that need no fallbacks.
             let outage = Box::pin(self.outage()).await;
             if outage == Some(Outage::Confirmed) && Box::pin(self.ask_fallbacks()).await {
                 return Ok(());
@@ -378,7 +380,8 @@ impl QuorumRead {
         .await
     }
 
-    /// Asks the next member that can be reached. If none can, the next one, should it be back in a moment.
+    /// Queries the next reachable member. If none is reachable, it queries the next member anyway, which may be about to
+    /// reconnect.
     fn ask_next(self: &Arc<Self>, state: &mut State) {
         let Some(&first) = state.next.first() else { return };
         let peers = &self.coordinator.parts.peers;
@@ -429,14 +432,14 @@ impl QuorumRead {
         peer.send(Bytes::new(), placement_epoch, Operation::Read(read), on_reply)
     }
 
-    /// A member has not answered: another one is asked.
+    /// Records that a member has failed, and queries the next one.
     fn failed(self: &Arc<Self>, state: &mut State, member: MemberIndex, why: &dyn std::fmt::Display) {
         state.failures.push(format!("{} ({why})", self.installed.name(member)));
         state.quorum.add_failure(member);
         self.ask_next(state);
     }
 
-    /// Records the answer of a member.
+    /// Records a member's response.
     fn take(self: &Arc<Self>, member: MemberIndex, answer: Answer) {
         let mut state = self.state.lock();
         state.awaited -= 1;
@@ -480,7 +483,7 @@ impl State {
     }
 }
 
-/// How many replicas a read asks.
+/// Returns the read quorum for a preference list.
 fn replicas(installed: &Installed, list: &[MemberIndex], options: Consistency) -> usize {
     let quorums = &installed.view.ring().quorums;
     let scaled = || match fault_injection::is("quorums-of-another-list-length") {
@@ -491,7 +494,7 @@ fn replicas(installed: &Installed, list: &[MemberIndex], options: Consistency) -
     if fault_injection::is("read-quorum-of-1") { 1 } else { r }
 }
 
-/// An empty text stands for "nothing here".
+/// Decodes an object. An empty byte string means that the key is absent.
 pub(super) fn decode(object: Bytes) -> Result<Object, CodecError> {
     if object.is_empty() { Ok(Object::default()) } else { Object::decode(object) }
 }
@@ -501,7 +504,7 @@ pub(super) fn encode(object: &Object) -> Bytes {
     if object.is_empty() { Bytes::new() } else { object.encode() }
 }
 
-/// The error for something that was stored or answered and cannot be read.
+/// Returns the error for stored or received data that cannot be decoded.
 pub(super) fn undecodable(error: impl std::fmt::Display) -> RequestError {
     RequestError::Storage(error.to_string())
 }

@@ -1,5 +1,5 @@
-//! Clients that wait in line, at whatever node they do: the first holder of a key in its list that can be reached keeps the line. It also
-//! leads transactions on the key, so it knows first what comes and goes.
+//! Wait queues (*lines*) for blocked clients of any node. The first reachable replica of a key maintains its queue. That replica
+//! also leads the key's transactions, so it is the first to know when items are added or removed.
 
 use super::Coordinator;
 use super::slot::preference_list;
@@ -16,14 +16,14 @@ use futures::future::BoxFuture;
 use std::collections::BTreeMap;
 use uuid::Uuid;
 
-/// Calls blocked clients when there is something for them in keys that this node holds.
+/// Wakes blocked clients when items become available in keys that this node stores.
 pub async fn call_blocked_clients(coordinator: Coordinator) {
     let replica = coordinator.parts.replica.clone();
     loop {
         for awaited in replica.lines.next(|| replica.now_ms()).await {
             let now_ms = replica.now_ms();
             let (things, held) = if awaited.is_turn() {
-                // There is one after the other.
+                // A turn gives one client exclusive use of a hash slot, so at most one is available at a time.
                 (usize::from(!replica.lines.is_taken(&awaited, now_ms)), now_ms)
             } else {
                 replica.prefetch([&awaited.key]).await;
@@ -41,7 +41,7 @@ pub async fn call_blocked_clients(coordinator: Coordinator) {
 
 impl Coordinator {
     fn call(&self, node: Uuid, number: u64) {
-        // No answer is awaited: a client looks for itself now and then.
+        // The reply is ignored, because blocked clients also poll periodically.
         if node == self.parts.ring.incarnation() {
             self.parts.replica.lines.tell(number);
         } else if let Some(peer) = self.parts.peers.by_incarnation(node) {
@@ -49,13 +49,15 @@ impl Coordinator {
         }
     }
 
-    /// Has a client wait in line, and returns what ends when it is called. `None`: for some of it no node keeps a line.
+    /// Adds a client to wait queues, and returns a future that completes when the client is woken. Returns `None` if no node can
+    /// maintain one of the queues.
     pub(super) fn wait_for_turn(&self, awaited: &[Awaited], place: PlaceInLine) -> Option<BoxFuture<'static, ()>> {
         let called = self.parts.replica.lines.listen(place.number);
         self.tell_keepers(awaited, place, false).then(|| called.map(drop).boxed())
     }
 
-    /// Tells the nodes that keep the lines that a client waits, or that it does not any more. Whether there is one for each.
+    /// Notifies the nodes that maintain the queues that a client is waiting or, with `leaves`, has stopped waiting. Returns
+    /// whether every queue has such a node.
     pub(super) fn tell_keepers(&self, awaited: &[Awaited], place: PlaceInLine, leaves: bool) -> bool {
         let Some(installed) = self.parts.ring.load() else { return false };
         let peer = |member: MemberIndex| self.parts.peers.by_index(member).filter(|peer| peer.is_up());
@@ -78,7 +80,8 @@ impl Coordinator {
         })
     }
 
-    /// Keeps a line for a client of another node, or of this one. Where another holder leads in its place, that keeps it.
+    /// Updates this node's wait queues for a local or remote client. If another replica leads a slot in place of this node, the
+    /// update is forwarded to it.
     pub(super) fn waits_for(&self, wait: &Wait) -> Option<reply::Result> {
         let Wait { awaited, since_ms, node, number, leaves } = wait;
         let awaited = awaited.iter().cloned().map(|wait::Awaited { key, what }| Awaited { key, what });
@@ -91,7 +94,8 @@ impl Coordinator {
         Some(reply::Result::Stored(Stored::default()))
     }
 
-    /// Has another holder keep a line if it leads in the place of this one.
+    /// Forwards a queue update to the replica that leads the slot in place of this node, if there is one. Returns whether it was
+    /// forwarded.
     fn is_kept_by_next(&self, awaited: &Awaited, wait: &Wait) -> bool {
         let installed = self.parts.ring.load().filter(|_| !awaited.is_turn());
         let next = installed.and_then(|installed| self.stand_in(&installed, slot(&awaited.key)));

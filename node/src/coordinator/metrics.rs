@@ -1,4 +1,4 @@
-//! What a node tells Prometheus of its data and of the other members. A new figure is one line here.
+//! Prometheus metrics about this node's data and its peers. Adding a metric takes one line here.
 
 use super::Coordinator;
 use dynamo::token::SLOTS;
@@ -9,7 +9,7 @@ use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use std::fmt;
 
-/// Figures of a node, taken whenever they are read.
+/// A node's metrics, computed on each scrape.
 pub(crate) struct NodeMetrics(pub Coordinator);
 
 impl fmt::Debug for NodeMetrics {

@@ -1,8 +1,9 @@
-//! Carrying out reads and writes on the replicas of a key.
+//! Coordinates reads and writes across the replicas of a key.
 //!
-//! Any node takes any request. A write is coordinated by a replica of the key: this node if it is one, else the first
-//! replica that can be reached (`forward`). A read asks others until r replicas have answered, this one included (`get`), unless this
-//! node has a lease (`read_leases`). What reads and writes in one step, such as INCR, goes to the leader of the key's hash slot (`slot`).
+//! Any node accepts any request. A write is coordinated by a replica of the key: this node if it is one, and otherwise the first
+//! reachable replica (`forward`). A read queries replicas until r have responded, counting this node (`get`), unless this node
+//! has a read lease (`read_leases`). Atomic read-modify-write commands, such as `INCR`, go to the leader of the key's hash slot
+//! (`slot`).
 
 mod attempt;
 mod figures;
@@ -58,43 +59,43 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use tokio::time::Instant;
 
-/// The node as front ends, peers and the operator call it.
+/// The node's entry point for requests from front ends, peers and the operator.
 #[derive(Clone)]
 pub struct Coordinator {
     pub(crate) parts: Arc<NodeParts>,
 }
 
-/// What a node consists of.
+/// The components of a node.
 pub(crate) struct NodeParts {
-    /// Name of this node, for people.
+    /// Human-readable name of this node.
     pub name: String,
-    /// When it started.
+    /// When the node started.
     pub started: Instant,
-    /// Bounds.
+    /// Size limits and timeouts.
     pub limits: Arc<Limits>,
-    /// Ring in force.
+    /// The current ring.
     pub ring: Arc<RingState>,
     /// Objects and hints of this node.
     pub replica: Arc<Replica>,
     /// The other members.
     pub peers: Arc<Peers>,
-    /// How data gets here from other members, and from here to them.
+    /// Transfers data to and from other members.
     pub puller: Arc<Puller>,
     /// Snapshots that backups read.
     pub snapshots: Arc<Snapshots>,
-    /// Partitions that are copied here.
+    /// Partitions that are being copied to this node.
     pub filling: Arc<Filling>,
-    /// Keeps replicas equal.
+    /// Finds and repairs differences between replicas.
     pub anti_entropy: Arc<AntiEntropy>,
-    /// Removes dead objects everywhere.
+    /// Removes deleted and expired keys from all replicas.
     pub collector: Arc<Collector>,
     /// Subscriptions of the clients of this node.
     pub broker: Arc<Broker>,
-    /// What runs transactions.
+    /// Executes transaction programs.
     pub programs: Arc<dyn Programs>,
-    /// The hash slots, as this node leads them.
+    /// Leader state for each hash slot.
     pub slots: Slots,
-    /// Users of clients.
+    /// The users that clients authenticate as.
     pub acl: Arc<Acl>,
     /// Credentials, if connections are encrypted.
     pub tls: Option<Arc<Tls>>,
@@ -115,7 +116,7 @@ impl Coordinator {
         if bytes > bytes_max { Err(RequestError::ValueTooLong { bytes, bytes_max }) } else { Ok(()) }
     }
 
-    /// Bounds the time of a request.
+    /// Runs `work` within the request timeout.
     async fn in_time<T, E>(&self, work: impl Future<Output = Result<T, E>>) -> Result<T, E>
     where
         E: From<RequestError>,

@@ -1,5 +1,6 @@
-//! Messages about keys, on the channels that Redis has for them. What commands do is told by the node that was asked, and only to nodes
-//! whose clients want to hear of it. That a key has expired is told by the owner of its partition, which finds it.
+//! Keyspace notifications, on the same channels as in Redis. The node that received a command publishes its events, and sends
+//! them only to nodes with matching subscribers. The owner of a partition detects its expired keys, and publishes the `expired`
+//! events.
 
 use super::{Coordinator, KeyValue};
 use crate::tombstones::Gone;
@@ -14,9 +15,9 @@ use futures::future::join_all;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// What the names of all these channels begin with.
+/// The common prefix of all keyspace notification channels.
 const CHANNELS: &[u8] = b"__key";
-/// How often other nodes are told what the clients of this one want to hear, while there are any.
+/// Interval between announcements of this node's keyspace subscriptions, while it has any.
 const TURN: Duration = Duration::from_secs(2);
 /// Maximum number of expired keys in one request.
 const EXPIRED_MAX: usize = 1024;
@@ -56,14 +57,14 @@ async fn anyone_listens(coordinator: &Coordinator) -> bool {
         || !coordinator.subscribers(Subscription::Pattern, all(b""), None).await.is_empty()
 }
 
-/// Tells other nodes again and again what the clients of this one want to hear.
+/// Periodically announces this node's keyspace subscriptions to the other nodes.
 pub async fn announce_listeners(coordinator: Coordinator) {
     let (mut turns, mut is_told) = (tokio::time::interval(TURN), false);
     loop {
         turns.tick().await;
         let broker = &coordinator.parts.broker;
         let listens = !broker.wanted_events().is_empty();
-        // Once more when the last one has left.
+        // Announce one more time after the last subscriber has left.
         if listens || is_told {
             coordinator.announce().await;
         }
@@ -75,7 +76,7 @@ pub async fn announce_listeners(coordinator: Coordinator) {
 }
 
 impl Coordinator {
-    /// Sends expired keys to all reachable nodes. Those of earlier releases get plain messages, and cannot drop duplicates.
+    /// Sends expired keys to all reachable nodes. Nodes that run older releases get plain messages, and cannot drop duplicates.
     async fn publish_expired(&self, expired: &Expired) {
         self.deliver_expired(expired);
         let (peers, mut requests) = (self.parts.peers.all(), Vec::new());
@@ -106,15 +107,15 @@ impl Coordinator {
         reply::Result::Delivered(messages.map(|message| parts.broker.deliver(&message)).sum())
     }
 
-    /// Whether all nodes that can be reached tell what commands do.
+    /// Whether all reachable nodes support keyspace events for commands.
     fn all_tell_events(&self) -> bool {
         self.parts.peers.all().iter().all(|peer| !peer.is_up() || peer.hello().tells_events)
     }
 
-    /// Has all nodes know what the clients of this one want to hear, and which events are told.
+    /// Announces this node's keyspace subscriptions, and the enabled event classes, to all nodes.
     pub(super) async fn announce(&self) {
         let events = &self.parts.broker.events;
-        // Else what was known before holds.
+        // If this read fails, the previously known classes remain in effect.
         let stored = tokio::time::timeout(self.parts.limits.replica_timeout, stored_classes(self));
         if let Ok(Ok((classes, set_at))) = stored.await {
             events.set_classes(classes, set_at);
@@ -122,8 +123,8 @@ impl Coordinator {
         if !self.all_tell_events() {
             return;
         }
-        // Several announcements may be under way. The last has all that was subscribed to before the others, since it is read after its
-        // timestamp was taken.
+        // Several announcements may be in flight. The subscriptions are read after the timestamp is taken, so the latest
+        // announcement includes every subscription that was made before any of the others.
         let announced_at = self.parts.replica.now().0;
         let (node, wanted) = (self.parts.ring.incarnation(), self.parts.broker.wanted_events());
         let (classes, set_at) = events.classes();
@@ -139,20 +140,20 @@ impl Coordinator {
         self.ask_all(&Operation::Listeners(listeners)).await;
     }
 
-    /// Another node has announced what its clients want to hear.
+    /// Records the keyspace subscriptions that another node has announced.
     pub(super) fn note_listeners(&self, listeners: Listeners) -> Result<reply::Result, FieldError> {
         let Listeners { node, channels, patterns, classes, set_at, announced_at } = listeners;
         let events = &self.parts.broker.events;
         let wanted = Wanted { channels: channels.into_iter().collect(), patterns: patterns.into_iter().collect() };
         events.note(uuid_from("node", &node)?, wanted, announced_at);
-        // A later version may know more letters.
+        // Parsing may fail, because a newer release may have more event classes.
         if let Some(classes) = Classes::parse(classes.as_bytes()) {
             events.set_classes(classes, set_at);
         }
         Ok(reply::Result::Stored(Stored::default()))
     }
 
-    /// Sends messages about what was done to keys to the nodes whose clients want them, as far as each of these keeps up.
+    /// Sends keyspace events to the nodes that have subscribers for them. Events for a node that cannot keep up are dropped.
     pub(super) fn send_events(&self, events: &[KeyEvent]) {
         let parts = &self.parts;
         let mut by_node = BTreeMap::<_, Vec<_>>::new();

@@ -1,4 +1,4 @@
-//! In which hash slots there are keys: walks along the ring pass over the others, of which a nearly empty cluster has thousands.
+//! Finds the hash slots that contain keys, so that scans can skip the rest. A nearly empty cluster has thousands of empty slots.
 
 use super::Coordinator;
 use crate::peers::Peer;
@@ -11,7 +11,8 @@ use std::sync::Arc;
 use uuid::Uuid;
 
 impl Coordinator {
-    /// Whether there may be keys in each hash slot. Of one that is said to be empty, as many holders say so as a read asks.
+    /// Returns, for each hash slot, whether it may contain keys. A slot counts as empty only if at least a read quorum of its
+    /// replicas responds, and all report it as empty.
     pub(super) async fn find_occupied_slots(&self) -> Option<Vec<bool>> {
         let installed = self.parts.ring.load()?;
         let peers = self.parts.peers.all();

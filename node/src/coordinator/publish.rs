@@ -1,4 +1,4 @@
-//! Messages to subscribers, at whatever node they are.
+//! Pub/sub across nodes.
 
 use super::Coordinator;
 use annulus_proto::v1::{Listening, Publish, Subscribers, reply, request::Operation, subscribers};
@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 impl Coordinator {
-    /// Delivers here and at every node that can be reached, and waits for them to say how often they did. A node that
-    /// does not answer in time may have.
+    /// Delivers a message on this node and on every reachable node, and returns the total number of deliveries. A node that does
+    /// not respond in time is not counted, but may have delivered the message.
     pub(super) async fn publish_everywhere(&self, message: Message) -> u64 {
         let here = self.parts.broker.deliver(&message);
         let Message { channel, payload, sharded } = message;
@@ -53,7 +53,7 @@ impl Coordinator {
         all
     }
 
-    /// Asks every peer that can be reached, and returns what answers come in time.
+    /// Sends a request to every reachable peer, and returns the replies that arrive in time.
     pub(super) async fn ask_all(&self, operation: &Operation) -> Vec<reply::Result> {
         let peers = self.parts.peers.all();
         let asked = peers.iter().filter(|peer| peer.is_up()).map(|peer| {
@@ -63,13 +63,13 @@ impl Coordinator {
         join_all(asked).await.into_iter().flatten().collect()
     }
 
-    /// Delivers a message that another node was asked to publish.
+    /// Delivers a message that was published on another node.
     pub(super) fn deliver_for(&self, message: &Publish) -> reply::Result {
         let Publish { channel, payload, sharded } = message.clone();
         reply::Result::Delivered(self.parts.broker.deliver(&Message { channel, payload, sharded }))
     }
 
-    /// The subscriptions here, for another node.
+    /// Returns this node's subscriptions in reply to a peer.
     pub(super) fn subscribers_for(&self, asked: &Subscribers) -> reply::Result {
         let subscription = match asked.kind() {
             subscribers::Kind::Channels => Subscription::Channel,

@@ -1,8 +1,8 @@
-//! A plain write, from the client's request until a quorum has it.
+//! Plain writes, from the client's request until a quorum has stored them.
 //!
-//! A replica of the key coordinates it: it stores the new object (`replica/update.rs`) and sends it to the other replicas (`replicate`). A
-//! node that is not a replica forwards the write to one, and repeats it at the next if there is no answer (`timestamps`). A value that a
-//! transaction has written is replaced in a transaction.
+//! A replica of the key coordinates the write: it stores the new object (`replica/update.rs`) and sends it to the other replicas
+//! (`replicate`). A node that is not a replica forwards the write to one, and retries on the next if there is no response
+//! (`timestamps`). A value that a transaction has written is overwritten in a transaction.
 
 use super::attempt::{AttemptError, forward_timeout};
 use super::forward::unreachable;
@@ -25,16 +25,17 @@ use tokio::time::timeout;
 /// A write that this node has coordinated.
 struct WrittenHere {
     written: Written,
-    /// The timestamp of a later value at another replica, if a clock that is ahead has given it. That value may have been acknowledged before
-    /// this write began.
+    /// The timestamp of a later value on another replica, if it came from a clock that is ahead. That value may have been
+    /// acknowledged before this write started.
     dated_ahead: Option<Hlc>,
 }
 
 impl Coordinator {
-    /// Coordinates the write here if this node is a replica of the key, else forwards it to one. A replica forwards it too, if another one can
-    /// be reached, while its disk is full or it is still being filled: then it does not know what the write replaces.
+    /// Coordinates the write if this node is a replica of the key, and otherwise forwards it to one. A replica also forwards it,
+    /// if another one is reachable, while its disk is full or while it is still copying the partition and so does not know which
+    /// values the write replaces.
     ///
-    /// `shared`: the timestamp of the command, if the write has to share it with others.
+    /// `shared` is the command's timestamp, if the write must share it with the command's other writes.
     pub(super) async fn write(
         &self,
         key: &Bytes,
@@ -56,7 +57,8 @@ impl Coordinator {
             written.map_err(|error| if timestamps.may_be_applied() { error.after_unknown() } else { error })
         };
         let written = self.retry_on_new_ring(attempt).await?;
-        // As after a long pause of this node. Transactions that did not see the write may have been dated after it.
+        // The write is too old, for example after a long pause of this node. Transactions that did not see it may have later
+        // timestamps.
         if timestamps.age() >= replica.write_lifetime() {
             return Err(RequestError::TimedOut(self.parts.limits.request_timeout));
         }
@@ -75,24 +77,25 @@ impl Coordinator {
         let serves = installed.me.is_some_and(|me| placement.serves(me));
         if !serves || !self.parts.replica.committer().has_room() {
             let (holders, message) = (placement.holders(), to_message(write, options));
-            // A write with a context is not sent twice: the second value would become a sibling of the first.
+            // A write with a causal context is never sent twice, because the second value would become a sibling of the first.
             let is_repeatable =
                 write.causality == Causality::Overwrite || fault_injection::is("context-write-sent-again");
             let repeatable = is_repeatable.then_some(timestamps);
-            // Boxed, so that a write which is coordinated here is no larger for it.
+            // Forwarding is boxed to keep the future small for locally coordinated writes.
             let timeout = self.parts.limits.request_timeout;
             match Box::pin(self.in_time(self.forward(&installed, &holders, key, &message, repeatable, timeout)))
                 .await?
             {
                 Some(done) => {
                     let (timestamp, context) = (Hlc(done.timestamp), Context::decode_of_node(&done.context));
-                    // Else a clock that is behind here would have holders refuse the next write.
+                    // Otherwise, if the local clock is behind, the replicas would reject the next write.
                     self.parts.replica.observe(timestamp);
                     let context = context.map_err(undecodable)?;
                     return Ok(Written { timestamp, context, existed: done.existed });
                 }
-                // No replica has answered. A guest gives up: the removal of tombstones waits only for members, so its hints could
-                // bring deleted keys back. A holder coordinates the write after all, and another member leaves it with fallbacks.
+                // No replica has responded. A guest fails the write: tombstone collection waits only for members, so a guest's
+                // hints could resurrect deleted keys. A replica coordinates the write itself after all, and any other member
+                // stores it on fallbacks.
                 None if installed.me.is_none() => return Err(unreachable(&installed, &holders).into()),
                 None if installed.me.is_some_and(|me| placement.names(me)) => {}
                 None => {
@@ -115,13 +118,13 @@ impl Coordinator {
     ) -> Result<Written, AttemptError> {
         match self.coordinate_here(installed, key, write, options, timestamps.here(), false).await? {
             Some(written) => Ok(written),
-            // Boxed, so that a write of a key without transactions is no larger for it.
+            // Boxed to keep the future small for keys that no transaction has written.
             None => Box::pin(self.overwrite_in_transaction(installed, key, write, options, timestamps)).await,
         }
     }
 
-    /// Stores a write here and sends it to the other holders. `None`: it is not done, since a transaction has written the key; that is not
-    /// checked `despite_transactions`.
+    /// Stores a write locally and sends it to the other replicas. Returns `None`, without writing, if a transaction has written
+    /// the key. `despite_transactions` skips that check.
     async fn coordinate_here(
         &self,
         installed: &Arc<Installed>,
@@ -137,7 +140,7 @@ impl Coordinator {
             (None, _) => Ok(Some(written)),
             (Some(ahead), Dating::Proposed(_) | Dating::Final(_)) => Err(AttemptError::Overdue(ahead)),
             (Some(_), Dating::Within(_)) => {
-                // Twice is enough: this node's clock has now passed all that was acknowledged before the write began.
+                // One retry is enough: the local clock is now past every write that was acknowledged before this one started.
                 let again = Box::pin(once()).await.map_err(AttemptError::after_unknown)?;
                 Ok(again.map(|again| Written { existed: written.existed, ..again.written }))
             }
@@ -159,7 +162,7 @@ impl Coordinator {
         replica.prefetch([key]).await;
         let transactions = match write.causality {
             Causality::Overwrite if despite_transactions => Transactions::Ignored,
-            // What a transaction has written, or may have, is replaced by another one.
+            // A value that a transaction has written, or may have written, must be overwritten in a transaction.
             Causality::Overwrite => {
                 let failed_commits = replica.after_failures().await;
                 if replica.is_written_by_undecided(token, key) {
@@ -167,16 +170,17 @@ impl Coordinator {
                 }
                 Transactions::Refuse { failed_commits }
             }
-            // It waits for an undecided batch only for a while, and then becomes a sibling: too few holders may be there to decide.
+            // Wait only a limited time for an undecided batch, because too few replicas may be up to decide it. After that, the
+            // write becomes a sibling.
             Causality::Context(_) => {
                 let _ = replica.wait_until_readable(key).await;
                 Transactions::Ignored
             }
         };
-        // No tombstone is removed until this operation has ended: a copy on its way could bring the key back.
+        // No tombstone is collected until this operation ends. Otherwise an in-flight copy could resurrect the key.
         let (operation, failed_commits) = (replica.begin_operation(), replica.failed_commits());
         let unreplicated = replica.begin_unreplicated(token);
-        // It waits only if the commit queue is full.
+        // This waits only if the commit queue is full.
         let coordinated = self.in_time(async {
             match replica.coordinate(token, key, write, placement_epoch, transactions, dating).await {
                 Err(ReplicaError::OfTransactions) => Ok(None),
@@ -198,7 +202,7 @@ impl Coordinator {
         replication.wait_for_quorum().await?;
         unreplicated.end();
         if replica.failed_commits() != failed_commits && !fault_injection::is("own-failure-forgotten") {
-            // The write may be at other holders only, so this node must not read alone.
+            // The write may exist only on other replicas, so this node must stop serving reads under its leases.
             replica.read_leases.drop_all();
         }
         // The other replicas may have reported a FLUSHDB with a later timestamp, which would hide the write.
@@ -218,8 +222,8 @@ impl Coordinator {
         Ok(Some(WrittenHere { written, dated_ahead }))
     }
 
-    /// Replaces what transactions have written by another one, so that it comes before or after each of them. Without a
-    /// majority, where fallbacks may stand in, it is written like any other value.
+    /// Overwrites, in a transaction, a value that transactions have written, so that the write is ordered with respect to each of
+    /// them. If no majority is available and sloppy quorums are allowed, it falls back to a plain write.
     async fn overwrite_in_transaction(
         &self,
         installed: &Arc<Installed>,
@@ -237,11 +241,11 @@ impl Coordinator {
         let (keys, transaction) = ([key.clone()], Transaction::change(change, options));
         let limits = &self.parts.limits;
         let is_sloppy = installed.view.ring().quorums.sloppy && !options.strict;
-        // Shorter than the timeout of a node that has forwarded the write here, so that it does not repeat it at another replica.
+        // Shorter than the forwarding node's timeout, so that it does not retry the write on another replica.
         let limit = if is_sloppy { forward_timeout(limits) * 3 / 4 } else { limits.request_timeout };
         let transaction = self.retry_on_new_ring(|| async {
             match self.try_transaction(&keys, &transaction, Some(timestamps)).await {
-                // The write begins anew.
+                // Leave this retry loop, so that the whole write restarts.
                 Err(AttemptError::Overdue(given)) => Ok(Err(given)),
                 outcome => outcome.map(Ok),
             }
@@ -262,7 +266,7 @@ impl Coordinator {
                 let written = self.coordinate_here(installed, key, write, options, timestamps.here(), true).await;
                 written.map_err(AttemptError::after_unknown)?.ok_or(AttemptError::Retry)
             }
-            // The same once more does no harm.
+            // An overwrite is safe to retry.
             Err(RequestError::Uncertain(missing)) => {
                 Err(RequestError::Unavailable { got: 0, need: 1, missing }.into())
             }
@@ -270,7 +274,8 @@ impl Coordinator {
         }
     }
 
-    /// Keeps a write for replicas none of which can be reached: the value stands beside whatever they have.
+    /// Stores a write on fallbacks when no replica is reachable. The value becomes a sibling of any values that the replicas
+    /// have.
     async fn keep_at_fallbacks(
         &self,
         installed: &Arc<Installed>,

@@ -1,7 +1,8 @@
 //! Plain writes of several keys by one command, such as `MSET`.
 //!
-//! Keys of one hash slot share a timestamp, so that racing commands win or lose on all of them. That timestamp cannot change after a
-//! refusal, as other keys may have been written with it. So it is taken from a read of the keys, and is final from the start.
+//! Keys in the same hash slot share a timestamp, so that when two commands race, the same one wins on all of those keys. The
+//! timestamp cannot change after a rejection, because other keys may already have been written with it. It is therefore derived
+//! from a read of the keys, and is final from the start.
 
 use super::timestamps::SharedTimestamp;
 use super::{Consistency, Coordinator, RequestError, Write, Written};
@@ -13,7 +14,7 @@ use tokio::sync::OnceCell;
 use tokio::time::{Instant, timeout};
 
 impl Coordinator {
-    /// Writes different keys. The outcomes are in the same order.
+    /// Writes distinct keys, and returns the results in the same order.
     pub(super) async fn write_all(
         &self,
         writes: &[(Bytes, Write)],
@@ -30,7 +31,7 @@ impl Coordinator {
         let write = |at: usize| async move {
             let keys = || (0..writes.len()).filter(is_shared).map(|at| writes[at].0.clone()).collect();
             let shared = match is_shared(&at) {
-                // Boxed, so that other writes are no larger for it.
+                // Boxed to keep the future small for the other writes.
                 true => Some(*Box::pin(timestamp.get_or_init(|| self.timestamp_after(keys()))).await),
                 false => None,
             };
@@ -42,8 +43,8 @@ impl Coordinator {
         written.into_iter().map(|(_, written)| written).collect()
     }
 
-    /// A timestamp later than what a majority has of some keys. The clock alone decides for keys that cannot be read in time: writes stay
-    /// available.
+    /// Returns a timestamp that is later than the keys' values on a majority. Keys that cannot be read in time are ignored, so
+    /// that writes stay available; for them, only the clock determines the order.
     async fn timestamp_after(&self, keys: Vec<Bytes>) -> SharedTimestamp {
         let majority = self.parts.ring.look(|installed| installed.view.ring().quorums.n / 2 + 1);
         let (options, mut newest) = (Consistency { read: majority, ..Consistency::default() }, None);

@@ -1,4 +1,4 @@
-//! Asks other holders for read leases, grants them, and revokes them: see `replica::read_leases`.
+//! Requests read leases from other replicas, grants them, and revokes them. See `replica::read_leases`.
 
 use super::Coordinator;
 use crate::fault_injection;
@@ -14,17 +14,17 @@ use std::sync::Arc;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 impl Coordinator {
-    /// Whether this node may have a lease for the keys of a list, of which a read asks so many: if it is the first that can be reached.
-    /// Clients that know the ring ask that one.
+    /// Whether this node is eligible for a lease on the keys of a preference list, given the read quorum `needed`. Only the first
+    /// reachable replica is eligible, because ring-aware clients send their reads to it.
     pub(super) fn may_have_lease(&self, installed: &Installed, list: &[MemberIndex], needed: usize) -> bool {
         let is_reached = |member: &&MemberIndex| installed.me == Some(**member) || self.is_up(**member);
         self.parts.limits.read_leases
-            // Of more holders, two may not be a majority.
+            // With more than three replicas, the reader and the grantor are not a majority.
             && needed == 2
             && list.len() <= 3
             && installed.me.is_some()
             && list.iter().find(is_reached) == installed.me.as_ref()
-            // Without room it takes no hints, and would miss their writes for good.
+            // A node with a full disk accepts no hints, and would permanently miss their writes.
             && self.parts.replica.committer().has_room()
     }
 
@@ -32,7 +32,8 @@ impl Coordinator {
         self.parts.peers.by_index(member).is_some_and(|peer| peer.is_up())
     }
 
-    /// Whether this node has all that was answered of a slot by now.
+    /// Whether this node has a valid lease on a slot, and therefore has all of its acknowledged writes. Starts a renewal if one
+    /// is due.
     pub(super) fn has_lease(&self, slot: u16, here: Here) -> bool {
         let now = Instant::now();
         let alone = self.parts.replica.read_leases.reads_alone(slot, here, now);
@@ -44,16 +45,18 @@ impl Coordinator {
         alone != Alone::No
     }
 
-    /// A read asks a holder that could have granted a lease for that.
+    /// Records a lease miss: a read queries a replica whose lease would have made that unnecessary. Requests a lease if one is
+    /// due.
     pub(super) fn misses_lease(&self, grantor: &Arc<Peer>) {
         if self.parts.replica.read_leases.misses(grantor.node_id(), Instant::now()) {
             self.ask_for_lease(grantor.clone());
         }
     }
 
-    /// Asks for a lease for all hash slots that this node would ask the grantor about, and has those compared that it has none for.
+    /// Requests a lease on all hash slots whose reads this node would send to the grantor. The grantor compares checksums for the
+    /// slots that are not leased yet.
     fn ask_for_lease(&self, grantor: Arc<Peer>) {
-        // Do not send an earlier release what it does not know.
+        // Older releases do not understand this request.
         let Some(peers_up) = self.peers_up_if_all_heed_leases().filter(|_| grantor.hello().grants_read_leases)
         else {
             return;
@@ -61,7 +64,7 @@ impl Coordinator {
         let coordinator = self.clone();
         tokio::spawn(async move {
             let replica = &coordinator.parts.replica;
-            // Noted before anything is compared.
+            // Record the number of failed commits before anything is compared.
             let failed_commits = replica.after_failures().await;
             let Some(installed) = coordinator.parts.ring.load() else { return };
             let (now, leases, id) = (Instant::now(), &replica.read_leases, grantor.node_id());
@@ -94,7 +97,7 @@ impl Coordinator {
         });
     }
 
-    /// Hash slots for which this node may have a lease, and asks this holder if it has none.
+    /// Returns the hash slots for which this node is eligible for a lease, and whose reads query `grantor` when it has no lease.
     fn slots_asked_of(&self, installed: &Installed, grantor: &Peer) -> Vec<u16> {
         let (ring, count) = (installed.view.ring(), installed.view.count());
         let Some(grantor) = ring.member_by_incarnation(grantor.incarnation()) else { return Vec::new() };
@@ -108,19 +111,20 @@ impl Coordinator {
         asked.flat_map(|&partition| slots(partition, count)).filter_map(|slot| u16::try_from(slot).ok()).collect()
     }
 
-    /// How many peers can be reached. `None`: one is of an earlier release, which as a coordinator may count a hint instead of the
-    /// reader's copy.
+    /// Returns the number of reachable peers, or `None` if one of them runs a release without read leases. As a coordinator, such
+    /// a peer could count a hint in place of the reader's copy.
     fn peers_up_if_all_heed_leases(&self) -> Option<usize> {
         let mut up = self.parts.peers.all().into_iter().filter(|peer| peer.is_up());
         up.try_fold(0, |count, peer| peer.hello().grants_read_leases.then_some(count + 1))
     }
 
-    /// Grants a reader a lease, if it can be revoked, and tells which of its slots are different here.
+    /// Grants a lease to a reader, provided that it can be revoked later, and reports which of the requested slots differ on this
+    /// node.
     pub(super) async fn grant_lease(&self, asked: &GrantLease) -> ReadLease {
         let replica = &self.parts.replica;
         let failed_commits = replica.after_failures().await;
         let granted = self.try_grant_lease(asked);
-        // Else what was the same may have been taken back meanwhile.
+        // A failed commit may have rolled back data that the comparison found equal.
         granted.filter(|_| replica.failed_commits() == failed_commits).unwrap_or_default()
     }
 
@@ -128,24 +132,26 @@ impl Coordinator {
         let GrantLease { reader, epoch, slots, sums } = asked;
         let replica = &self.parts.replica;
         self.parts.limits.read_leases.then_some(())?;
-        // One that cannot be reached would hold writes up.
+        // A lease for an unreachable reader would block writes.
         self.parts.peers.by_node_id(*reader).filter(|peer| peer.is_up())?;
         self.peers_up_if_all_heed_leases()?;
         let slot = |slot: &u32| u16::try_from(*slot).ok().filter(|slot| *slot < SLOTS);
         let slots = slots.iter().map(slot).collect::<Option<Vec<u16>>>()?;
         let is_same = |(slot, sum): &(u16, u64)| replica.is_same(*slot, *sum);
-        // Writes wait for a reader that is noted, so it is not where it cannot have the lease.
+        // Writes wait for registered readers, so do not register the reader for slots that already differ.
         let (same, different): (Vec<_>, Vec<_>) = slots.into_iter().zip(sums.iter().copied()).partition(is_same);
-        // Noted before that is compared which counts: what comes later is answered with the reader's name.
+        // Register the lease before the deciding comparison, so that the acknowledgement of any later write names the reader.
         let id = replica.read_leases.grant(*reader, same.iter().map(|(slot, _)| *slot), Instant::now)?;
-        // Looked up only now: a ring that comes later waits for the end of this lease before old lists are given up.
+        // Check the epoch only after registering. A ring that arrives later waits for this lease to expire before the old lists
+        // are retired.
         self.parts.ring.look(|installed| installed.view.epoch() == *epoch).filter(|is_same| *is_same)?;
         let different = different.into_iter().chain(same.into_iter().filter(|slot| !is_same(slot)));
         Some(ReadLease { id: Some(id), different: different.map(|(slot, _)| slot.into()).collect() })
     }
 
-    /// Who reads a slot alone by a lease of this node, once something is merged into it: a reader that is noted later had that when it was
-    /// compared. For a coordinator of an earlier release, which does not wait for readers, there are none afterwards.
+    /// Returns the nodes to which this node has granted a lease on a slot. Call it after merging a write: a reader that is
+    /// registered later is compared against data that includes the write. A coordinator from an older release does not wait for
+    /// readers, so for it the leases are revoked instead.
     pub(super) async fn readers_for(&self, slot: u16, knows_readers: bool) -> Vec<NodeId> {
         let readers = self.parts.replica.read_leases.readers(slot, Instant::now());
         if knows_readers || readers.is_empty() {
@@ -155,7 +161,7 @@ impl Coordinator {
         Vec::new()
     }
 
-    /// Nodes that read any of these keys alone by a lease of this one.
+    /// Returns the nodes to which this node has granted a lease on any of these keys.
     pub(super) fn lease_readers<'a>(&self, keys: impl Iterator<Item = &'a Bytes>) -> Vec<NodeId> {
         let (leases, now) = (&self.parts.replica.read_leases, Instant::now());
         let mut readers: Vec<NodeId> = keys.flat_map(|key| leases.readers(slot(key), now)).collect();
@@ -164,7 +170,7 @@ impl Coordinator {
         readers
     }
 
-    /// Returns once no node but one reads a slot alone by a lease of this one.
+    /// Revokes the leases that this node has granted on a slot, except that of `but`, and waits until they have ended.
     pub(super) async fn revoke_leases(&self, slot: u16, but: Option<NodeId>) {
         let readers = self.parts.replica.read_leases.readers(slot, Instant::now());
         let others = readers.into_iter().filter(|reader| Some(*reader) != but);
@@ -183,7 +189,7 @@ impl Coordinator {
         };
         match timeout_at(until, ask).await {
             Ok(Some(reply::Result::Stored(_))) => leases.revoked(reader, id, slot),
-            // It is not renewed meanwhile.
+            // Wait until the lease expires. It is not renewed in the meantime.
             _ => sleep_until(until).await,
         }
     }

@@ -1,8 +1,8 @@
-//! Getting one object to the replicas of its key, with fallbacks for those that cannot be reached.
+//! Replicates one object to the replicas of its key, using fallbacks for those that are unreachable.
 //!
-//! Whatever becomes known of a copy is told to the [`Replication`]: it has [`WriteQuorum`] count it, sends what follows
-//! from it at once, and wakes the client's task when the quorum is decided. So no task waits for each answer, nor for
-//! those that come after the client was answered.
+//! Each response is passed to the [`Replication`], which counts it in the [`WriteQuorum`], immediately sends any follow-up
+//! messages, and wakes the client's task when the quorum is decided. No task has to wait for individual responses, or for those
+//! that arrive after the reply to the client.
 
 use super::{Consistency, Coordinator, RequestError};
 use crate::fault_injection;
@@ -26,20 +26,20 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 use uuid::Uuid;
 
-/// How long a write waits for nodes that read its key alone, once it needs nothing but them.
+/// How long a write that is otherwise complete waits for nodes with a read lease on its key, before it has the leases revoked.
 const READER_PATIENCE: Duration = Duration::from_millis(5);
-/// Pause before an object is sent again to a replica that has missed it, and is not confirmed to be down.
+/// Delay before an object is sent again to a replica that has missed it and is not confirmed to be down.
 const RESEND_PAUSE: Duration = Duration::from_millis(20);
 
-/// One object on its way to its replicas, until the last message about it has ended.
+/// The replication of one object. It lives until its last message has completed.
 pub(super) struct Replication {
     coordinator: Coordinator,
-    /// Not the partition: that is another one when there are more of them.
+    /// A token instead of a partition number, which changes when the partition count grows.
     token: Token,
     key: Bytes,
     object: Bytes,
     options: Consistency,
-    /// This node's index in the ring by which it began, if it has stored the object before.
+    /// This node's index in the ring that the write started with, if it stored the object before sending it.
     me: Option<MemberIndex>,
     began: Instant,
     state: Mutex<State>,
@@ -50,46 +50,47 @@ struct State {
     installed: Arc<Installed>,
     quorum: WriteQuorum,
     sent: Vec<MemberIndex>,
-    /// Members whose place a fallback has been asked to take.
+    /// Members for which a hint has been requested.
     covered: Vec<MemberIndex>,
-    /// How many fallbacks were needed so far.
+    /// Number of fallbacks used so far.
     fallbacks: usize,
     failures: Vec<(MemberIndex, String)>,
-    /// Members that cannot store the object, as with a full disk.
+    /// Members that cannot store the object, for example because their disk is full.
     refused: Vec<MemberIndex>,
     dated_ahead: Hlc,
-    /// How many times something is yet to be heard.
+    /// Number of outstanding responses and background tasks.
     awaited: usize,
     /// The client's task, while it waits.
     client: Option<Waker>,
 }
 
-/// What came of one message.
+/// The result of one message or background task.
 enum Arrival {
-    /// The member has the object durably, and has granted read leases to these.
+    /// The member has stored the object durably. It has granted read leases to `readers`.
     Stored { member: MemberIndex, readers: Vec<NodeId>, dated_ahead: Hlc },
-    /// The member has revoked them.
+    /// The member has revoked its read leases.
     LeasesRevoked(MemberIndex),
-    /// The fallback has a hint for the target durably.
+    /// The fallback has durably stored a hint for the target.
     HintStored { target: MemberIndex, fallback: MemberIndex },
-    /// It has none.
+    /// The fallback has failed to store the hint.
     HintFailed { target: MemberIndex },
-    /// Work has ended that gives the quorum nothing, such as keeping a hint for a member that no fallback stands in for.
+    /// A task has finished that does not count toward the quorum, such as storing a hint locally when no fallback is left.
     NothingToCount,
-    /// The lists are others in a ring of this epoch, which the member has.
+    /// The member has a ring with this epoch, in which the preference lists have changed.
     RingChanged { member: MemberIndex, epoch: u64 },
-    /// That ring is here, or does not come.
+    /// The newer ring is installed, or the wait for it has timed out.
     RingReached,
-    /// The member may or may not have it.
+    /// The request failed. The member may or may not have stored the object.
     Failed { member: MemberIndex, why: String },
-    /// Its storage has refused it, or has failed.
+    /// The member's storage has rejected the object, or has failed.
     Refused { member: MemberIndex, why: String },
-    /// The stream to the member ended.
+    /// The stream to the member has closed.
     Lost(MemberIndex),
 }
 
 impl Replication {
-    /// Sends an object that was made after the operation began. `durable`: this node's own copy, if it has one.
+    /// Starts to replicate an object, which must have been created after `operation` started. `durable` tracks the commit of the
+    /// local copy, if there is one.
     pub(super) fn begin(
         coordinator: &Coordinator,
         installed: Arc<Installed>,
@@ -133,14 +134,14 @@ impl Replication {
             replication.send_to_holders(&mut state);
         }
         if let Some(durable) = durable {
-            // This node's own copy arrives by `impl OnDurable`, below.
+            // The result for the local copy arrives through `impl OnDurable`, below.
             durable.tell(replication.clone());
         }
         replication
     }
 
-    /// Sends an object that was read to the replicas of its key, so that later reads find it at any majority of them. To be called while
-    /// the operation that read it is running.
+    /// Writes an object that was read back to the replicas of its key, so that later reads find it on any majority. Must be
+    /// called while the operation that read it is still running.
     pub(super) fn write_back(
         coordinator: &Coordinator,
         installed: &Arc<Installed>,
@@ -154,13 +155,14 @@ impl Replication {
         Self::begin(coordinator, installed.clone(), key.clone(), object, options, None, operation)
     }
 
-    /// Returns once a majority has it. Replicas that cannot store anything do not keep a value from being read.
+    /// Waits until a majority has the object. If a replica's storage rejects it, the failure is ignored, so that the value stays
+    /// readable.
     pub(super) async fn wait_for_write_back(self: &Arc<Self>) -> Result<(), RequestError> {
         let stored = self.wait_for_quorum().await;
         stored.or_else(|error| if self.state.lock().refused.is_empty() { Err(error) } else { Ok(()) })
     }
 
-    /// Returns once the quorum has the object durably, or cannot have it any more.
+    /// Waits until a quorum has stored the object durably, or until that is no longer possible.
     pub(super) async fn wait_for_quorum(self: &Arc<Self>) -> Result<(), RequestError> {
         let limits = &self.coordinator.parts.limits;
         let (until, timed_out) =
@@ -175,11 +177,12 @@ impl Replication {
         if self.state.lock().quorum.may_rely_on_hints(&[]) {
             return Ok(());
         }
-        // Boxed, so that a write without hints is no larger for it.
+        // Boxed to keep the future small for writes without hints.
         timeout_at(until, Box::pin(self.confirm_outage())).await.map_err(|_| timed_out)
     }
 
-    /// Returns once the replicas for which hints stand in are confirmed to be down, or enough of them have the object after all.
+    /// Waits until the replicas that hints substitute for are confirmed to be down, or until enough of them have the object after
+    /// all.
     async fn confirm_outage(self: &Arc<Self>) {
         let peers = &self.coordinator.parts.peers;
         loop {
@@ -211,7 +214,8 @@ impl Replication {
         }
     }
 
-    /// The latest timestamp of the key that was [ahead](crate::replica::Replica::dated_ahead) at a holder which has answered.
+    /// Returns the key's latest timestamp that a responding replica has reported as
+    /// [ahead](crate::replica::Replica::dated_ahead).
     pub(super) fn dated_ahead(&self) -> Hlc {
         self.state.lock().dated_ahead
     }
@@ -231,7 +235,7 @@ impl Replication {
         .await
     }
 
-    /// Takes note of what was heard, and does what follows from it.
+    /// Records a result, and sends any follow-up messages.
     fn take(self: &Arc<Self>, arrival: Arrival) {
         let mut state = self.state.lock();
         state.awaited -= 1;
@@ -269,7 +273,7 @@ impl Replication {
                 let first = state.failures.iter().all(|(failed, _)| *failed != member);
                 self.failed(&mut state, member, PeerError::Lost.to_string());
                 if first {
-                    // Stored twice is as good as once.
+                    // Storing an object is idempotent, so resending is safe.
                     let placement_epoch = state.installed.view.placement_epoch(self.token);
                     self.send(&mut state, member, placement_epoch);
                 }
@@ -287,7 +291,8 @@ impl Replication {
         }
     }
 
-    /// The copy of a member counts only with those of readers. A node that has stored the object before sending it need not wait for itself.
+    /// Makes a member's copy count only once its lease readers also have the object. If this node stored the object before
+    /// sending it, it need not wait for itself.
     fn require_readers(&self, state: &mut State, member: MemberIndex, readers: &[NodeId]) {
         let State { installed, quorum, .. } = state;
         let own = self.me.map(|_| self.coordinator.parts.ring.node_id());
@@ -299,7 +304,7 @@ impl Replication {
         }
     }
 
-    /// Has a member revoke its read leases if readers keep the write waiting.
+    /// Asks a member to revoke its read leases if their readers delay the write.
     fn revoke_leases_if_slow(self: &Arc<Self>, state: &mut State, member: MemberIndex) {
         let (replication, parts) = (self.clone(), self.coordinator.parts.clone());
         let (is_here, peer) = (state.installed.me == Some(member), parts.peers.by_index(member));
@@ -312,10 +317,11 @@ impl Replication {
                     if !quorum.awaits_reader(member) {
                         return Arrival::NothingToCount;
                     }
-                    // Hints may have been enough, and then the reader is away.
+                    // The quorum may have been completed by hints, in which case the reader is down.
                     quorum.waits_for_readers() || quorum.progress() == Progress::Done
                 };
-                // For as long as another copy takes, the reader's may take, too.
+                // While the write still waits for another copy, the reader causes no delay. After that, it gets one more
+                // interval.
                 if !waits || !std::mem::replace(&mut has_waited, true) {
                     continue;
                 }
@@ -339,7 +345,7 @@ impl Replication {
         self.cover(state, member);
     }
 
-    /// Something that takes its time here, and ends with an arrival.
+    /// Runs local work in a background task, and records its result.
     fn spawn(self: &Arc<Self>, state: &mut State, work: impl Future<Output = Arrival> + Send + 'static) {
         state.awaited += 1;
         let replication = self.clone();
@@ -354,7 +360,8 @@ impl Replication {
         });
     }
 
-    /// The lists changed: what was stored counts on, and members that are new to the lists are sent the object too.
+    /// Switches to the current ring. Copies that are already stored still count, and new members of the lists are also sent the
+    /// object.
     fn follow_ring(self: &Arc<Self>, state: &mut State) {
         let Some(installed) = self.coordinator.parts.ring.load() else { return };
         if installed.view.epoch() > state.installed.view.epoch() {
@@ -379,7 +386,7 @@ impl Replication {
 
     fn send(self: &Arc<Self>, state: &mut State, member: MemberIndex, placement_epoch: u64) {
         if state.installed.me == Some(member) {
-            // This node became a replica while the write was under way.
+            // This node became a replica while the write was in flight.
             return self.store_here(state, member, placement_epoch);
         }
         let Some(peer) = self.coordinator.parts.peers.by_index(member) else {
@@ -391,7 +398,7 @@ impl Replication {
             return self.failed(state, member, error.to_string());
         }
         state.awaited += 1;
-        // It was sent the object all the same, should it be there after all; but the write does not wait for it.
+        // The peer appears to be down. It was sent the object in case it is up after all, but the write does not wait for it.
         if !peer.is_up() {
             self.cover(state, member);
         }
@@ -416,7 +423,7 @@ impl Replication {
         Arrival::Stored { member, readers, dated_ahead: Hlc::default() }
     }
 
-    /// Finds fallbacks for members that have not answered for longer than one replica may take.
+    /// Finds fallbacks for members that have not responded within the replica timeout.
     fn cover_silent(self: &Arc<Self>) {
         let mut state = self.state.lock();
         for member in state.quorum.missing() {
@@ -424,14 +431,14 @@ impl Replication {
         }
     }
 
-    /// Has the next fallback hold a hint for a member. When no fallback is left, this node keeps the hint: it brings
-    /// the member up to date later, and counts for no quorum unless this node is no replica itself.
+    /// Asks the next fallback to store a hint for a member. If no fallback is left, this node stores the hint. That hint updates
+    /// the member later, but counts toward the quorum only if this node is not a replica itself.
     fn cover(self: &Arc<Self>, state: &mut State, target: MemberIndex) {
         if state.covered.contains(&target) || state.quorum.has(target) {
             return;
         }
         state.covered.push(target);
-        // From now on others may stand in for it, even if the first that is asked does not answer.
+        // From now on, fallbacks may substitute for the member, even if the first one does not respond.
         state.quorum.add_result(target, Outcome::Failed);
         let installed = state.installed.clone();
         let Some(member) = installed.view.member(target) else { return };
@@ -481,7 +488,7 @@ impl Replication {
             match (held, stands_in) {
                 (true, Some(fallback)) => Arrival::HintStored { target, fallback },
                 (false, Some(_)) => Arrival::HintFailed { target },
-                // Counted as failed already; the hint is for later.
+                // The member already counts as failed. The hint only serves for later delivery.
                 (_, None) => Arrival::NothingToCount,
             }
         });
@@ -506,7 +513,7 @@ impl State {
 }
 
 impl Arrival {
-    /// What came of sending the object to a member.
+    /// Converts a member's response to a `Store` request.
     fn of_store(member: MemberIndex, answer: Answer) -> Self {
         match answer {
             Ok(reply::Result::Stored(Stored { readers, dated_ahead })) => {
@@ -534,7 +541,7 @@ impl OnDurable for Replication {
     }
 }
 
-/// Both lists of a token's partition, each with the number of members that must have the write.
+/// Returns the current and any pending preference list of a token's partition, each with its write quorum.
 fn lists(installed: &Installed, token: Token, options: Consistency) -> Vec<(&[MemberIndex], usize)> {
     let (placement, quorums) = (installed.placement(token), &installed.view.ring().quorums);
     let w = |list: &[MemberIndex]| options.write.map_or_else(|| quorums.of_list(list.len()).1, usize::from);

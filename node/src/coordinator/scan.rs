@@ -1,4 +1,4 @@
-//! Walking a partition's keys, and counting the cluster's.
+//! Scans the keys of a partition, and counts the keys of the cluster.
 
 use super::get::undecodable;
 use super::{Coordinator, RequestError, ScanPage};
@@ -21,12 +21,12 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout, timeout_at};
 
 const PAGE_BYTES_MAX: usize = 4 << 20;
-/// How long a member may take before another one is asked as well.
+/// How long to wait for a member before also querying another one.
 const LOOK_PAUSE: Duration = Duration::from_millis(200);
 
 impl Coordinator {
-    /// One page of a partition from r of its replicas, merged: what was acknowledged before is there. With fewer that
-    /// can be reached, from those.
+    /// Reads one page of a partition from r replicas and merges the results, so that the page includes all previously
+    /// acknowledged writes. If fewer replicas are reachable, it reads from those.
     pub(super) async fn scan_partition(
         &self,
         partition: u32,
@@ -54,11 +54,11 @@ impl Coordinator {
                 }
                 Ok(Some(Err(error))) => failures.push(error),
                 Ok(None) => break,
-                // A member that is silent for so long counts as unreachable.
+                // A member that has not responded by now counts as unreachable.
                 Err(_) if !pages.is_empty() && began.elapsed() >= self.parts.limits.replica_timeout * 3 => break,
                 Err(_) => look += LOOK_PAUSE,
             }
-            // In the place of one that fails, or beside one that is slow.
+            // Query the next member, either to replace a failed one or to hedge against a slow one.
             reads.extend(members.next().map(read));
         }
         if pages.is_empty() {
@@ -67,8 +67,8 @@ impl Coordinator {
         merged(pages, items_max).map_err(undecodable)
     }
 
-    /// Members of a list in the order in which they are best asked: this node, if it is one, then those behind it, and at last those that
-    /// cannot be reached.
+    /// Returns the members of a list in query order: this node if it is a member, then the members that follow it, and finally
+    /// the unreachable ones.
     fn nearest_first(&self, installed: &Installed, list: &[MemberIndex]) -> Vec<MemberIndex> {
         let mut members = list.to_vec();
         members.rotate_left(list.iter().position(|member| installed.me == Some(*member)).unwrap_or(0));
@@ -77,7 +77,7 @@ impl Coordinator {
         members
     }
 
-    /// One page of one replica, with the keys of storage; an error says why there is none.
+    /// Reads one page from one replica. The page contains storage keys. An error describes why the read failed.
     async fn scan_replica(
         &self,
         installed: &Installed,
@@ -115,7 +115,8 @@ impl Coordinator {
         Ok(page)
     }
 
-    /// Sum of what the owners of all partitions count. For one that does not answer, the next holder does.
+    /// Sums the key counts from the owners of all partitions. If an owner does not respond, the next replica counts its
+    /// partitions.
     pub(super) async fn count_keys(&self) -> Result<u64, RequestError> {
         let installed = &self.installed()?;
         let (mut away, mut missing) = (BTreeSet::new(), Vec::new());
@@ -146,7 +147,7 @@ impl Coordinator {
         }
     }
 
-    /// What a member counts while others are away; an error says why it does not.
+    /// Returns a member's key count, given that the members in `away` are down. An error describes why there is no count.
     async fn keys_at(
         &self,
         installed: &Installed,
@@ -168,7 +169,8 @@ impl Coordinator {
         }
     }
 
-    /// Live keys of database 0 in the partitions that this node owns, with those that were flushed and are still to be removed.
+    /// Returns the number of live keys of database 0 in the partitions that this node owns, including flushed keys that are not
+    /// yet removed.
     #[must_use]
     pub fn keys_owned(&self) -> u64 {
         let Some(installed) = self.parts.ring.load() else { return 0 };
@@ -177,7 +179,8 @@ impl Coordinator {
         sum.live.saturating_sub(sum.elsewhere)
     }
 
-    /// Keys of database 0 that clients see, in the partitions that this node owns and those of which all members before it are away.
+    /// Counts the client-visible keys of database 0 in the partitions for which this node is the first replica that is not in
+    /// `away`.
     pub(super) async fn count_own_keys(&self, away: &BTreeSet<MemberIndex>) -> Result<u64, ReplicaError> {
         let Some(installed) = self.parts.ring.load() else { return Ok(0) };
         self.catch_up_on_flushes(&installed).await;
@@ -199,12 +202,12 @@ fn counted_by_this_node(installed: &Installed, away: &BTreeSet<MemberIndex>) -> 
     (0..installed.view.count().get()).filter(is_counted).collect()
 }
 
-/// Which member of a list counts the keys of its partition.
+/// Returns the member of a list that counts the keys of its partition.
 fn counts(list: &[MemberIndex], away: &BTreeSet<MemberIndex>) -> Option<MemberIndex> {
     list.iter().copied().find(|member| !away.contains(member))
 }
 
-/// The pages of several replicas as one, up to where all of them reach, and no more than `items_max` keys.
+/// Merges pages from several replicas. The result covers only the range that all of them cover, and has at most `items_max` keys.
 fn merged(pages: Vec<Page>, items_max: usize) -> Result<ScanPage, CodecError> {
     let ends = pages.iter().filter(|page| page.more).filter_map(|page| page.items.last());
     let mut reach = ends.map(|(key, _)| key.clone()).min();
@@ -254,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn what_any_replica_has_is_there_and_merged() {
+    fn merged_page_contains_the_keys_of_all_replicas() {
         let page = merged(vec![part(&[(1, "a"), (3, "c")], 1, false), part(&[(2, "b"), (3, "d")], 2, false)], 10);
         let page = page.unwrap();
         assert_eq!(keys(&page), ["k1", "k2", "k3"]);
@@ -263,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_ends_where_the_shortest_that_goes_on_ends() {
+    fn merged_page_ends_with_the_shortest_incomplete_page() {
         let page = merged(vec![part(&[(1, "a"), (5, "e")], 1, true), part(&[(2, "b"), (3, "c")], 2, true)], 10);
         let page = page.unwrap();
         assert_eq!(keys(&page), ["k1", "k2", "k3"]);
@@ -271,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_holds_no_more_than_was_asked_for() {
+    fn merged_page_respects_the_item_limit() {
         let page = merged(vec![part(&[(1, "a"), (3, "c")], 1, false), part(&[(2, "b"), (4, "d")], 2, false)], 2);
         let page = page.unwrap();
         assert_eq!(keys(&page), ["k1", "k2"]);

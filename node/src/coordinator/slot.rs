@@ -1,15 +1,16 @@
-//! Transactions: keys that are read and written atomically, at quorums of their replicas.
+//! Transactions: atomic reads and writes of keys, on quorums of their replicas.
 //!
-//! Each hash slot has a leader, the first reachable replica of its preference list. Other nodes forward their transactions to it, and the next
-//! replica takes over when it is down. Transactions wait in a [queue] and execute as a [batch]: one after the other in memory, with all their
-//! writes decided together. The [leader] asks the other [holders] for that, and they recover what it leaves [undecided]. The protocol is
-//! `CASPaxos`: see `dynamo::transaction`.
+//! Each hash slot has a leader, the first reachable replica in its preference list. Other nodes forward their transactions to it,
+//! and the next replica takes over when it is down. Transactions wait in a [queue] and execute as a [batch]: sequentially in
+//! memory, with all their writes decided together. The [leader] proposes the writes to the other replicas ([holders]), which
+//! recover any batch that it leaves [undecided]. The protocol is `CASPaxos`: see `dynamo::transaction`.
 //!
-//! A batch that needs keys of other slots [locks](lock) them, and commits in two phases: its own slot is the [home] slot, and the leader of
-//! each other one is a [participant]. A leader that takes over meanwhile asks the home slot for the [outcome].
+//! A batch that needs keys in other slots [locks](lock) those slots, and uses two-phase commit: its own slot is the [home] slot,
+//! and the leader of each other slot is a [participant]. A leader that takes over during the commit asks the home slot for the
+//! [outcome].
 //!
-//! Clients are answered once a quorum has accepted the batch. They do not wait until the merged objects are durable: a replica that accepts a
-//! batch has synced it, in the record of the slot (`replica/transaction.rs`).
+//! Clients get their replies once a quorum has accepted the batch. They need not wait until the merged objects are durable,
+//! because a replica syncs a batch to the slot's record before it accepts it (`replica/transaction.rs`).
 
 mod batch;
 mod copies;
@@ -50,36 +51,36 @@ use std::fmt::Display;
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// Maximum number of keys of a transaction.
+/// Maximum number of keys in a transaction.
 const KEYS_MAX: usize = 100_000;
-/// What each other slot adds to the request timeout of a transaction.
+/// Time added to a transaction's request timeout for each other slot that it needs.
 const TIME_PER_SLOT: Duration = Duration::from_millis(2);
-/// The longest first pause of a leader that another one has overtaken. It doubles with each further time.
+/// Maximum initial backoff of a leader that another leader has preempted. It doubles with each further preemption.
 const BACKOFF: Duration = Duration::from_millis(8);
 const BACKOFF_DOUBLINGS_MAX: u32 = 5;
 
-/// A transaction, as nodes hand it on.
+/// A transaction, in the form in which nodes forward it.
 #[derive(Clone)]
 pub(super) struct Transaction {
     pub(super) body: Body,
-    /// How many replicas must have what it writes; `None`: as many as for any transaction.
+    /// Number of replicas that must store its writes. `None` means the default quorum for transactions.
     pub(super) replicas: Option<u8>,
-    /// How it is dated, if it is a plain write.
+    /// The constraints on its timestamp, if it executes a plain write.
     pub(super) dating: Dating,
-    /// Of a blocked client that was woken, as by BLPOP: its position in the wait queue.
+    /// The client's position in the wait queue, if it was blocked (for example in `BLPOP`) and has been woken.
     pub(super) standing: Option<Standing>,
 }
 
-/// What a transaction does.
+/// The operation that a transaction executes.
 #[derive(Clone)]
 pub(super) enum Body {
-    /// Runs a program; its reply is the result.
+    /// Runs a program. The result is the program's reply.
     Program(Bytes),
-    /// Carries out a change of the one key; the outcome, encoded, is the result.
+    /// Applies a change to a single key. The result is the encoded outcome.
     Change(Box<Change>),
 }
 
-/// All hash slots, as this node leads them.
+/// This node's leader state for all hash slots.
 pub struct Slots {
     all: Vec<Slot>,
     participants: Participants,
@@ -87,14 +88,14 @@ pub struct Slots {
     pub(super) statistics: Statistics,
 }
 
-/// Counts of batches over several slots.
+/// Counters for cross-slot batches.
 #[derive(Default)]
 pub(super) struct Statistics {
-    /// Batches that this node has committed for their home slots.
+    /// Batches that this node has committed as the leader of their home slot.
     pub(super) commits: Counter,
     /// Attempts that were blocked by another slot.
     pub(super) retries: Counter,
-    /// Intents that this node has resolved while it took over.
+    /// Intents that this node has resolved while taking over a slot.
     pub(super) resolved_intents: Counter,
 }
 
@@ -118,7 +119,7 @@ impl Coordinator {
         self.parts.ring.look(|installed| installed.me == Some(member)).unwrap_or(false)
     }
 
-    /// The first replica of a slot that is up, or else one that is about to reconnect.
+    /// Returns the first replica of a slot that is up, or otherwise one that is about to reconnect.
     fn leader_of(&self, slot: u16) -> Result<MemberIndex, RequestError> {
         let installed = self.installed()?;
         let peer = |member: &MemberIndex| self.parts.peers.by_index(*member);
@@ -131,7 +132,7 @@ impl Coordinator {
         leader.copied().ok_or_else(|| unreachable(&installed, holders))
     }
 
-    /// Executes a transaction at the leader of its home slot, that of the first key.
+    /// Executes a transaction on the leader of its home slot, which is the slot of the first key.
     pub(super) async fn run_transaction(
         &self,
         keys: Vec<Bytes>,
@@ -143,8 +144,8 @@ impl Coordinator {
         timeout(limit, attempts).await.unwrap_or_else(|_| Err(uncertain(RequestError::TimedOut(limit))))
     }
 
-    /// One attempt, at the first holder that can be reached. `repeatable`: the transaction is a plain write, which may be sent
-    /// again.
+    /// Makes one attempt on the first reachable replica. `repeatable` is set if the transaction is a plain write, which is safe
+    /// to resend.
     pub(super) async fn try_transaction(
         &self,
         keys: &[Bytes],
@@ -179,7 +180,7 @@ impl Coordinator {
     ) -> Result<Bytes, AttemptError> {
         let (request, limit) = (transaction.to_message(keys), transaction.timeout_max(&self.parts));
         let done = self.forward(installed, &[leader], &keys[0], &request, repeatable, limit).await?;
-        // If it was lost before it was sent the request, another holder leads.
+        // If the leader disconnected before the request was sent, retry with the next leader.
         done.map(|done| done.outcome).ok_or(AttemptError::Retry)
     }
 
@@ -197,7 +198,7 @@ impl Coordinator {
         if bytes > HELD_BYTES_MAX { Err(held_too_much()) } else { Ok(bytes) }
     }
 
-    /// The size of this node's copies of some keys. It stops counting above [`HELD_BYTES_MAX`].
+    /// Returns the total size of the local copies of some keys. It stops counting above [`HELD_BYTES_MAX`].
     fn stored_bytes<'k>(&self, keys: impl Iterator<Item = &'k Bytes>) -> Result<usize, ReplicaError> {
         let mut bytes = 0;
         for key in keys {
@@ -209,12 +210,13 @@ impl Coordinator {
         Ok(bytes)
     }
 
-    /// The holder that leads a slot while the disk is full here: the next one, which has what this one cannot accept. `None`: this node leads.
+    /// Returns the replica that leads a slot while the local disk is full, or `None` if this node leads. It is the next reachable
+    /// replica, which has the batches that this node cannot accept.
     pub(super) fn stand_in(&self, installed: &Installed, slot: u16) -> Option<MemberIndex> {
         if self.parts.replica.committer().has_room() {
             return None;
         }
-        // Of those behind this one, so that nothing comes back.
+        // Consider only replicas after this one, so that forwarding cannot loop.
         let mut holders = preference_list(installed, slot).iter().copied();
         holders.find(|&member| installed.me == Some(member));
         holders.find(|&member| self.parts.peers.by_index(member).is_some_and(|peer| peer.is_up()))
@@ -247,7 +249,8 @@ impl Transaction {
         Self::new(Body::Change(Box::new(change)), options.write)
     }
 
-    /// How long any node waits for the result. The leader times a transaction out sooner, unless it needs many slots.
+    /// Returns the maximum time that any node waits for the result. The leader times out sooner, unless the transaction needs
+    /// many slots.
     pub(super) fn timeout_max(&self, parts: &NodeParts) -> Duration {
         let is_atomic = parts.ring.look(|installed| installed.view.ring().level >= LEVEL_ATOMIC) == Some(true);
         let slots = if is_atomic && matches!(self.body, Body::Program(_)) { SLOTS.into() } else { 0 };
@@ -281,28 +284,28 @@ impl Transaction {
     }
 }
 
-/// How much longer than the request timeout a transaction may take that needs this many other slots.
+/// Returns the time added to the request timeout of a transaction that needs this many other slots.
 fn time_for(slots: usize) -> Duration {
     TIME_PER_SLOT * u32::try_from(slots).unwrap_or(SLOTS.into())
 }
 
-/// Gives way to another leader, for longer the more often it has been faster.
+/// Backs off after another leader has preempted this one. The delay grows with the number of preemptions.
 async fn pause_after(overtaken: u32) {
     let longest = BACKOFF * 2_u32.pow(overtaken.min(BACKOFF_DOUBLINGS_MAX));
     tokio::time::sleep(longest.mul_f64(rand::random())).await;
 }
 
-/// The error of a transaction that may have taken place.
+/// Returns the error for a transaction that may have committed.
 fn uncertain(why: impl Display) -> RequestError {
     RequestError::Uncertain(format!("{why}; the transaction may have taken place"))
 }
 
-/// The error of one that has not.
+/// Returns the error for a transaction that has not committed.
 fn unavailable(why: &str) -> RequestError {
     RequestError::Unavailable { got: 0, need: 1, missing: why.to_owned() }
 }
 
-/// The list that serves a slot.
+/// Returns the preference list that currently serves a slot.
 pub(super) fn preference_list(installed: &Installed, slot: u16) -> &[MemberIndex] {
     &installed.placement(slot_token(slot)).preference
 }

@@ -1,4 +1,4 @@
-//! The timestamp of one plain write across its attempts. `dynamo::dating` has the rules.
+//! Tracks the timestamp of one plain write across its attempts. The rules are in `dynamo::dating`.
 
 use super::RequestError;
 use super::attempt::forward_timeout;
@@ -12,14 +12,15 @@ use parking_lot::Mutex;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How often a deletion is proposed before its timestamp is final. A superseded deletion cannot tell whether the key existed.
+/// Maximum number of proposals for a deletion before its timestamp becomes final. It gets several, because a superseded deletion
+/// cannot report whether the key existed.
 const DELETION_PROPOSALS_MAX: u8 = 8;
 
-/// Which timestamp the next attempt of a write may use.
+/// Determines the timestamp that the next attempt of a write may use.
 #[derive(Debug)]
 pub(super) struct Timestamps(Mutex<State>);
 
-/// The final timestamp of several writes of one command.
+/// The final timestamp that several writes of one command share.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SharedTimestamp {
     pub(super) timestamp: Hlc,
@@ -29,22 +30,22 @@ pub(super) struct SharedTimestamp {
 #[derive(Debug)]
 enum State {
     Single(Single),
-    /// Below data level 5, and for nodes of earlier releases, each attempt has a later span than the one before.
+    /// Below data level 5, and for nodes that run older releases, each attempt uses a later time span than the previous one.
     Spans {
         span: Span,
-        /// The end of the span of an attempt that has not been answered.
+        /// The end of the span of an attempt that is still in flight.
         in_flight: Option<Hlc>,
     },
 }
 
-/// A write that has one timestamp.
+/// A write that has a single timestamp.
 #[derive(Debug)]
 struct Single {
     /// `Within` until the write leaves this node or enters a transaction.
     dating: Dating,
-    /// No later than when the timestamp was chosen.
+    /// The time at which the timestamp was chosen, or earlier.
     dated_at: Instant,
-    /// Proposals that may still be refused before the timestamp becomes final.
+    /// Number of proposals that may still be rejected before the timestamp becomes final.
     proposals_left: u8,
     is_in_flight: bool,
     /// Whether the outcome of an earlier attempt is unknown.
@@ -52,7 +53,7 @@ struct Single {
 }
 
 impl Timestamps {
-    /// For a client's write. `shared`: the final timestamp of the command that it is part of.
+    /// Creates the state for a client's write. `shared` is the final timestamp of the command that the write belongs to.
     pub(super) fn new(replica: &Replica, payload: &Payload, shared: Option<SharedTimestamp>) -> Self {
         if !replica.dates_writes_once() {
             return Self::received(Dating::default());
@@ -66,7 +67,7 @@ impl Timestamps {
         })))
     }
 
-    /// For a write that another node has forwarded. Only that node may give it another timestamp.
+    /// Creates the state for a write that another node has forwarded. Only that node may change its timestamp.
     pub(super) fn received(dating: Dating) -> Self {
         Self(Mutex::new(match dating {
             Dating::Within(span) => State::Spans { span, in_flight: None },
@@ -74,7 +75,7 @@ impl Timestamps {
         }))
     }
 
-    /// For an attempt at this node.
+    /// Returns the timestamp constraints for a local attempt.
     pub(super) fn here(&self) -> Dating {
         match &*self.0.lock() {
             State::Single(single) => single.dating(),
@@ -82,7 +83,8 @@ impl Timestamps {
         }
     }
 
-    /// For an attempt whose outcome may stay unknown. It is in flight until [`Timestamps::not_applied`].
+    /// Returns the timestamp constraints for an attempt whose outcome may remain unknown. The attempt counts as in flight until
+    /// [`Timestamps::not_applied`] is called.
     pub(super) fn send(&self, replica: &Replica, limits: &Limits) -> Dating {
         match &mut *self.0.lock() {
             State::Single(single) => {
@@ -96,7 +98,7 @@ impl Timestamps {
             State::Spans { span, in_flight } => {
                 let timeout_ms = u64::try_from(forward_timeout(limits).as_millis()).unwrap_or(u64::MAX);
                 *span = remaining(*span, *in_flight);
-                // If this is part of a forwarded request, the rest of its span is left for the next attempt.
+                // If this is part of a forwarded request, leave the rest of its span for the next attempt.
                 let first = span.first(replica.now(), timeout_ms, timeout_ms / 4);
                 *in_flight = first.until;
                 Dating::Within(first)
@@ -104,7 +106,7 @@ impl Timestamps {
         }
     }
 
-    /// The attempt in flight has ended, and will not be executed later.
+    /// Records that the in-flight attempt has ended, and will not be executed later.
     pub(super) fn not_applied(&self) {
         match &mut *self.0.lock() {
             State::Single(single) => single.is_in_flight = false,
@@ -112,21 +114,21 @@ impl Timestamps {
         }
     }
 
-    /// Whether the write may have taken effect with its one timestamp, which therefore must not change.
+    /// Whether the write may have taken effect with its single timestamp, which therefore must not change.
     pub(super) fn may_be_applied(&self) -> bool {
         matches!(&*self.0.lock(), State::Single(single) if single.may_be_applied || single.is_in_flight)
     }
 
-    /// The age of the write's one timestamp.
+    /// Returns the age of the write's single timestamp.
     pub(super) fn age(&self) -> Duration {
         if let State::Single(single) = &*self.0.lock() { single.dated_at.elapsed() } else { Duration::ZERO }
     }
 
-    /// Checks a successful attempt against the clock of the node that answered.
+    /// Checks a successful attempt against the clock of the node that responded.
     ///
     /// # Errors
-    /// The write was repeated although no replica had accepted its timestamp, and this node's clock is behind. So a write that was
-    /// acknowledged before this one began may have superseded it.
+    /// Fails if the write was retried with a timestamp that no replica had accepted, and this node's clock is behind. In that
+    /// case, a write that was acknowledged before this one started may have superseded it.
     pub(super) fn check_skew(&self, replica: &Replica, theirs: Hlc) -> Result<(), RequestError> {
         let is_unchecked = matches!(
             &*self.0.lock(),
@@ -139,10 +141,10 @@ impl Timestamps {
         Ok(())
     }
 
-    /// Moves on to a timestamp after the one that a replica has named in its refusal.
+    /// Chooses a new timestamp after `latest`, which a replica has returned with its rejection.
     ///
     /// # Errors
-    /// The write may have taken effect, and must not do so again.
+    /// Fails if the write may already have taken effect, because it must not take effect twice.
     pub(super) fn refused(&self, replica: &Replica, latest: Hlc) -> Result<(), RequestError> {
         if self.may_be_applied() {
             return Err(outcome_unknown());
@@ -177,13 +179,13 @@ impl Single {
     }
 }
 
-/// The error of a write that cannot be repeated.
+/// Returns the error for a write whose outcome is unknown, and that cannot be retried.
 pub(super) fn outcome_unknown() -> RequestError {
     let missing = String::from("no replica has confirmed the write; it may have taken effect");
     RequestError::Unavailable { got: 0, need: 1, missing }
 }
 
-/// The part of a span that an attempt in flight cannot use.
+/// Returns the part of a span that an in-flight attempt cannot use.
 fn remaining(span: Span, in_flight: Option<Hlc>) -> Span {
     Span { after: span.after.max(in_flight.unwrap_or_default()), ..span }
 }

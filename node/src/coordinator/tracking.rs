@@ -1,7 +1,8 @@
 //! `CLIENT TRACKING ON BCAST` across nodes: every replica reports its changed keys to the nodes that have such clients.
 //!
-//! A write is on w replicas, so a node may miss the reports of fewer than w of them. After any larger gap its clients' whole caches are
-//! invalidated. The sender detects a lost report, and the receiver detects that it has lost contact, as in a pause or a network partition.
+//! A write is on w replicas, so a node may safely miss the reports from fewer than w of them. After any larger gap, it
+//! invalidates its clients' entire caches. The sender detects a lost report, and the receiver detects that it has lost contact,
+//! as in a pause or a network partition.
 
 use super::Coordinator;
 use super::attempt::failed;
@@ -18,7 +19,7 @@ use uuid::Uuid;
 
 /// Interval between reports, and between renewals of a subscription. A change is reported after one to two intervals.
 const TURN: Duration = Duration::from_millis(500);
-/// A peer that has confirmed no renewal for this long is out of contact. Its subscription expires later.
+/// A peer that has not confirmed a renewal for this long is out of contact. The subscription itself lasts longer.
 const CONTACT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum size of the keys in one report, in bytes.
 const TOLD_BYTES_MAX: usize = 1 << 20;
@@ -26,9 +27,9 @@ const TOLD_BYTES_MAX: usize = 1 << 20;
 /// This node's subscriptions to the changes of its peers.
 struct Subscriptions {
     since: Instant,
-    /// For each peer, when the last renewal that it confirmed was sent.
+    /// For each peer, the send time of the last renewal that it confirmed.
     confirmed: Arc<Mutex<HashMap<Uuid, Instant>>>,
-    /// Whether changes could be missed at the previous check.
+    /// Whether the previous check found that changes could have been missed.
     had_gap: bool,
 }
 
@@ -93,7 +94,7 @@ impl Subscriptions {
 }
 
 impl Coordinator {
-    /// Returns once all nodes that can be reached tell this one of changes, if a client here needs that.
+    /// If this node has tracking clients, subscribes to the changes of all reachable nodes and waits for their replies.
     pub(super) async fn announce_keepers(&self) {
         if self.parts.broker.has_keepers() && self.hears_of_changes() {
             let (replica, own) = (&self.parts.replica, self.parts.ring.incarnation());
@@ -110,7 +111,7 @@ impl Coordinator {
         }
     }
 
-    /// Whether all nodes tell of changes that can be reached.
+    /// Whether all reachable nodes support reporting changed keys.
     pub(super) fn hears_of_changes(&self) -> bool {
         self.parts.peers.all().iter().all(|peer| !peer.is_up() || tells_of_changes(peer))
     }
@@ -155,7 +156,7 @@ impl Coordinator {
         }
     }
 
-    /// Has clients of this node forget what has changed.
+    /// Sends invalidation messages for changed keys to this node's tracking clients.
     pub(super) fn hear_of(&self, changed: &Changed) -> reply::Result {
         changed.keys.iter().for_each(|key| self.parts.broker.changed(Some(key)));
         if changed.any {

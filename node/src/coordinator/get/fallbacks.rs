@@ -1,7 +1,7 @@
-//! Sloppy reads: fallbacks answer with the hints that they hold for replicas that are down.
+//! Sloppy reads: fallbacks respond with the hints that they store for replicas that are down.
 //!
-//! A fallback usually has nothing, which says nothing about the key. So it is asked only when every replica has either answered or is
-//! confirmed to be down. A replica that waits for a transaction is up.
+//! A fallback usually has no hint, which says nothing about the key. It is therefore queried only when every replica has either
+//! responded or is confirmed to be down. A replica that waits for a transaction counts as up.
 
 use super::QuorumRead;
 use crate::fault_injection;
@@ -14,7 +14,8 @@ use dynamo::quorum::Progress;
 use tokio::time::timeout;
 
 impl QuorumRead {
-    /// Whether all replicas that have not answered are down. `None`: no fallback could stand in, or this node is one of them.
+    /// Checks whether all replicas that have not responded are down. Returns `None` if no fallback may substitute for them, or if
+    /// this node is one of those replicas.
     pub(super) async fn outage(&self) -> Option<Outage> {
         let view = &self.installed.view;
         view.fallbacks(view.partition(self.keys[0].token)).next().filter(|_| self.sloppy)?;
@@ -30,7 +31,7 @@ impl QuorumRead {
         Some(peers.outage_of_all(&silent).await)
     }
 
-    /// Asks one fallback after the other, each for another replica. Returns whether the quorum is complete.
+    /// Queries the fallbacks one at a time, each for a different missing replica. Returns whether the quorum is complete.
     pub(super) async fn ask_fallbacks(&self) -> bool {
         let view = &self.installed.view;
         let mut fallbacks = view.fallbacks(view.partition(self.keys[0].token));
@@ -50,7 +51,8 @@ impl QuorumRead {
         self.state.lock().quorum.progress() == Progress::Done
     }
 
-    /// What a fallback holds of the key for a replica; empty if nothing. `None`: it does not answer.
+    /// Returns the hint that a fallback stores for the key and the `target` replica: empty if it has none, and `None` if it does
+    /// not respond.
     async fn read_hint(&self, fallback: MemberIndex, target: MemberIndex) -> Option<Bytes> {
         let (parts, key_read) = (&self.coordinator.parts, &self.keys[0]);
         let incarnation = self.installed.view.member(target)?.incarnation;

@@ -1,8 +1,8 @@
 //! Flow control for large objects.
 //!
-//! All replies of a peer share one stream, so a burst of large ones would delay every other request to that peer. A replica therefore
-//! answers the first request for a large object with its size only. The coordinator asks again when the stream has
-//! [room for it](Peer::reserve_large_reply).
+//! All replies from a peer share one stream, so a burst of large ones would delay every other request to that peer. A replica
+//! therefore responds to the first request for a large object with only its size. The coordinator requests it again when the
+//! stream has [capacity for it](Peer::reserve_large_reply).
 
 use super::QuorumRead;
 use crate::peers::Peer;
@@ -14,10 +14,11 @@ use tokio::time::timeout_at;
 pub(super) const SMALL_BYTES_MAX: u64 = 128 << 10;
 
 impl QuorumRead {
-    /// Asks a replica again for objects of this size, once there is room. The member counts as awaited meanwhile.
+    /// Requests objects of this size from a replica again, once the stream has capacity. Until then, the member's response counts
+    /// as outstanding.
     pub(super) fn fetch_large(self: Arc<Self>, member: MemberIndex, peer: Arc<Peer>, bytes: u64) {
         let deadline = self.began + self.coordinator.parts.limits.request_timeout;
-        // Nothing is fetched for a client that has been answered or has left.
+        // A weak reference, so that nothing is fetched for a client that already has its reply or has disconnected.
         let waiting = Arc::downgrade(&self);
         tokio::spawn(async move {
             let Ok(room) = timeout_at(deadline, peer.reserve_large_reply(bytes)).await else { return };

@@ -1,8 +1,9 @@
-//! Merging the answers to a read, and read repair.
+//! Merging the responses to a read, and read repair.
 //!
-//! A plain write that is in flight may be at only one replica. Once a read has returned it, later reads must not return the older value.
-//! So such a read waits until a majority has the write, and every node that reads the key by a lease (the write-back of Attiya, Bar-Noy
-//! and Dolev, "Sharing Memory Robustly in Message-Passing Systems", 1995). Other differences are repaired in the background.
+//! An in-flight plain write may have reached only one replica. Once a read has returned it, later reads must not return the older
+//! value. Such a read therefore waits until the write is on a majority, and on every node with a read lease on the key (the
+//! write-back of Attiya, Bar-Noy and Dolev, "Sharing Memory Robustly in Message-Passing Systems", 1995). Other differences are
+//! repaired in the background.
 
 use super::{KeyRead, QuorumRead, decode, undecodable};
 use crate::coordinator::RequestError;
@@ -13,13 +14,13 @@ use dynamo::object::{CodecError, Object};
 use dynamo::preference::MemberIndex;
 use std::sync::Arc;
 
-/// The answers that make up a quorum.
+/// The responses that make up a quorum.
 pub(super) struct Answers {
-    /// What each replica has that differs from this node's copies.
+    /// Each replica's objects that differ from the local copies.
     objects: Vec<(MemberIndex, Vec<found::Object>)>,
-    /// Whether they come from several replicas, and from no fallback. Otherwise the read promises no order.
+    /// Whether the responses come from several replicas and from no fallback. Otherwise the read has no ordering guarantee.
     is_strict: bool,
-    /// Whether a node that has not answered reads a key by a lease. It may lack what all the others have.
+    /// Whether a node with a read lease on one of the keys has not responded. It may lack a write that all the responders have.
     misses_reader: bool,
 }
 
@@ -30,7 +31,7 @@ pub(super) struct Merged {
 }
 
 impl Merged {
-    /// The object, once it may be shown.
+    /// Waits for the write-back, if there is one, and returns the object.
     pub(super) async fn shown(self) -> Result<Object, RequestError> {
         if let Some(write_back) = self.write_back {
             Box::pin(write_back.wait_for_write_back()).await?;
@@ -40,7 +41,7 @@ impl Merged {
 }
 
 impl QuorumRead {
-    /// Takes what has been answered.
+    /// Takes the responses received so far.
     pub(super) fn answers(&self) -> Answers {
         let mut state = self.state.lock();
         let objects = std::mem::take(&mut state.answers);
@@ -53,7 +54,7 @@ impl QuorumRead {
         Answers { objects, is_strict, misses_reader }
     }
 
-    /// Merges the answers about one of the keys, and begins to repair the replicas.
+    /// Merges the responses for one of the keys, and starts read repair of stale replicas.
     pub(super) fn merge(&self, at: usize, answers: &Answers) -> Merged {
         let key_read = &self.keys[at];
         let (object, behind) = match self.compare(at, answers) {
@@ -61,7 +62,8 @@ impl QuorumRead {
             Err(error) => return Merged { object: Err(undecodable(error)), write_back: None },
         };
         let mut write_back = None;
-        // A program that is not a member sends nothing: the removal of tombstones does not wait for it, so it could bring deleted keys back.
+        // A guest (not a ring member) never repairs. Tombstone collection does not wait for guests, so their writes could
+        // resurrect deleted keys.
         if (!behind.is_empty() || answers.misses_reader) && self.installed.me.is_some() {
             let encoded = object.encode();
             if answers.is_strict && object.shows_plain_write() {
@@ -74,7 +76,7 @@ impl QuorumRead {
         Merged { object: Ok(self.coordinator.parts.replica.without_flushed(&key_read.key, object)), write_back }
     }
 
-    /// The merged object, and the replicas that have less.
+    /// Returns the merged object and the stale replicas.
     fn compare(&self, at: usize, answers: &Answers) -> Result<(Object, Vec<MemberIndex>), CodecError> {
         let here = self.here.as_ref().map(|here| here[at].value.clone()).unwrap_or_default();
         if answers.objects.iter().all(|(_, objects)| objects.is_empty()) {
@@ -107,7 +109,7 @@ impl QuorumRead {
                 drop(operation);
             });
         } else if let Some(peer) = self.coordinator.parts.peers.by_index(member) {
-            // Anti-entropy repairs those that cannot be reached.
+            // Anti-entropy repairs unreachable replicas.
             let _ = peer.send(key, placement_epoch, Operation::Store(merged), |_| drop(operation));
         }
     }

@@ -1,8 +1,8 @@
-//! A batch of transactions, from reading their keys to having decided what they write.
+//! Executes a batch of transactions, from reading their keys until their writes are decided.
 //!
-//! The leader runs them over its own copies of the keys. It reads the keys from a quorum first if other holders turn out to have other
-//! copies, after they were silent, with other than three replicas, and while lists change. Keys of other slots are read by their leaders, under
-//! locks (`home.rs`).
+//! The leader normally runs the transactions on its local copies of the keys. It first reads the keys from a quorum if other
+//! replicas turn out to have different copies, if it has not heard from them recently, if there are not exactly three replicas,
+//! or while the partition moves. Keys in other slots are read by the leaders of those slots, under locks (`home.rs`).
 
 use super::copies::Copies;
 use super::holders::SlotPlacement;
@@ -30,43 +30,44 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Once the keys of those that share a batch hold so many bytes, or so many were written and answered, the others wait for the next.
+/// A batch takes no more transactions once its keys, or its writes and replies, exceed this size. The rest wait for the next
+/// batch.
 pub(super) const SHARED_BYTES_MAX: usize = 4 << 20;
 
-/// A batch that holds other slots takes no more transactions after it has executed for this long.
+/// A batch that has locked other slots takes no more transactions after it has executed for this long.
 const LOCKED_TIME_MAX: Duration = Duration::from_millis(20);
 
-/// What a client is answered.
+/// The reply to a client.
 pub(super) type Reply = Result<Bytes, AttemptError>;
 
-/// Transactions that are carried out together.
+/// Transactions that execute together.
 pub(super) struct Batch {
     pub(super) requests: Vec<QueuedTransaction>,
-    /// When it has to have ended.
+    /// The batch's deadline.
     pub(super) until: Instant,
-    /// Whether its keys are read from a quorum, since other holders have something else of them than this node.
+    /// Whether its keys must be read from a quorum, because other replicas' copies differ from the local ones.
     pub(super) reads_first: bool,
-    /// What was proposed in a ballot that was lost since, and may be decided.
+    /// The proposal from a ballot that has since been lost. It may have been decided.
     pub(super) proposed: Option<Proposed>,
-    /// How often another leader has ended its ballot.
+    /// Number of times that another leader has preempted its ballot.
     pub(super) overtaken: u32,
 }
 
-/// What a batch has written.
+/// The writes that a batch has proposed.
 pub(super) struct Proposed {
     ballot: BallotNumber,
-    /// Its keys, each with the actor's progress after the write.
+    /// The written keys, each with the actor's progress after the write.
     written: BTreeMap<Bytes, (u64, Hlc)>,
-    /// What to answer once it is decided.
+    /// The replies to send once the proposal is decided.
     replies: Vec<Reply>,
-    /// Whether the client asked for more replicas than a decision takes.
+    /// Whether the client asked for more replicas than a decision requires.
     needs_more_than_quorum: bool,
 }
 
 /// Where a leader reads the keys of a batch.
 #[derive(Clone, Copy, PartialEq)]
 enum ReadFrom {
-    /// This saves a round trip. Other holders accept the batch only if their copies are the same.
+    /// The local copies. This saves a round trip. Other replicas accept the batch only if their copies match.
     OwnCopies,
     Quorum,
 }
@@ -74,10 +75,10 @@ enum ReadFrom {
 /// Transactions that have run in memory.
 struct Run {
     copies: Arc<Copies>,
-    /// Hashes of what was read at this node alone, for other holders to compare. `None`: a quorum was asked.
+    /// Hashes of the local copies that were read, for other replicas to compare. `None` if the keys were read from a quorum.
     own_hashes: Option<Vec<(Bytes, u64)>>,
     written: BTreeSet<Bytes>,
-    /// Gives the writes their timestamps. It was stopped before anything was read.
+    /// Issues the timestamps of the writes. It was frozen before anything was read.
     clock: Clock,
     /// Timestamp of the last write.
     newest: Option<Hlc>,
@@ -98,7 +99,7 @@ impl Coordinator {
     ) -> Result<Vec<Reply>, BallotError> {
         let fence = batch.proposed.as_ref().map(|proposed| proposed.ballot);
         let mut leader = Leader::begin(self, placement, leadership, fence).await?;
-        // An earlier ballot was lost after it had proposed this batch. The objects tell whether it was decided.
+        // An earlier ballot was lost after it had proposed this batch. The objects show whether the batch was decided.
         if let Some(proposed) = &batch.proposed {
             let objects = leader.read(proposed.written.keys().cloned().collect()).await?;
             let is_decided = proposed.is_part_of(&objects) && !fault_injection::is("rerun-unchecked");
@@ -109,12 +110,12 @@ impl Coordinator {
                 leader.keep_ballot();
                 return Ok(proposed.replies);
             }
-            // It did not commit, and will not.
+            // The proposal did not commit, and never will.
             if !placement.serves {
                 return Err(AttemptError::Retry.into());
             }
         }
-        // Else the batch would run in vain.
+        // Wait for announced flushes, which would force the batch to run again.
         self.parts.replica.announced_flushes().wait(batch.keys()).await;
         let flushes = self.parts.replica.flushes();
         let run = match self.compute(&mut leader, batch, locks).await {
@@ -131,8 +132,9 @@ impl Coordinator {
         self.commit(leader, batch, locks, run, flushes).await
     }
 
-    /// Prepares the other slots of a batch, and then decides its writes in the home slot. Any error ends the ballot, so that the condition of
-    /// the intents is never met later. `flushes`: [`Replica::flushes`] before the batch read its keys.
+    /// Prepares the other slots of a batch, and then decides its writes in the home slot. Any error ends the ballot, so that the
+    /// condition of the intents cannot be met later. `flushes` is the value of [`Replica::flushes`] before the batch read its
+    /// keys.
     async fn commit(
         &self,
         leader: Leader<'_>,
@@ -144,7 +146,7 @@ impl Coordinator {
         let (ballot, replicas) = (leader.ballot(), batch.requests[0].transaction.replicas);
         let condition = if locks.is_empty() { None } else { Some(run.write_commit_record(ballot)?) };
         let Run { copies, own_hashes, written, newest, replies, .. } = run;
-        // The clock passes these writes, so that a FLUSHDB that arrives from now on is later than they are.
+        // Advance the clock past these writes, so that any `FLUSHDB` that arrives from now on has a later timestamp.
         newest.into_iter().for_each(|newest| self.parts.replica.observe(newest));
         // The writes may have been computed from keys that a flush has removed meanwhile.
         if copies.is_flushed_since(flushes) {
@@ -153,7 +155,7 @@ impl Coordinator {
         let mut objects = std::mem::take(&mut *copies.objects.lock());
         let objects = written.iter().filter_map(|key| objects.remove_entry(key));
         let (objects, others): (Vec<_>, Vec<_>) = objects.partition(|(key, _)| slot(key) == copies.home);
-        // The leader retains the keys of its last batch, and a slice would retain the whole request with them.
+        // Copy the key: the leader retains the keys of its last batch, and a slice would retain the whole request.
         let item =
             |(key, object): (Bytes, Object)| Item { key: Bytes::copy_from_slice(&key), object: object.encode() };
         match condition {
@@ -178,7 +180,7 @@ impl Coordinator {
         let decided =
             leader.decide(objects.into_iter().map(item).collect(), own_hashes, replicas.unwrap_or(0)).await;
         if let Err(BallotError::DiskFull { is_accepted: false, .. }) = decided {
-            // No holder has it, so it will never be decided.
+            // No replica has accepted the proposal, so it will never be decided.
             batch.proposed = None;
         }
         decided?;
@@ -186,7 +188,7 @@ impl Coordinator {
         Ok(batch.proposed.take().map(|proposed| proposed.replies).unwrap_or_default())
     }
 
-    /// Runs a batch over this node's own copies where that is safe and saves a round trip, and else over those of a quorum.
+    /// Runs a batch on the local copies if that is safe and saves a round trip, and otherwise on a quorum read.
     async fn compute(
         &self,
         leader: &mut Leader<'_>,
@@ -200,7 +202,7 @@ impl Coordinator {
         let mut run = None;
         if may_use_own_copies {
             run = match self.run_all(leader, batch, locks, ReadFrom::OwnCopies).await {
-                // Without a proposal, no other replica would compare its copies.
+                // A read-only batch makes no proposal, so no other replica would compare its copies. Confirm them with a quorum.
                 Ok(run) if run.written.is_empty() && !run.is_confirmed_by_quorum(leader).await? => None,
                 Err(BallotError::Differs) => None,
                 ran => Some(ran?),
@@ -210,7 +212,7 @@ impl Coordinator {
             Some(run) => run,
             None => self.run_all(leader, batch, locks, ReadFrom::Quorum).await?,
         };
-        // Without intents, nothing else shows that all slots were still locked after the last read.
+        // A read-only batch has no intents, so only this check proves that all slots were still locked after the last read.
         if run.written.is_empty() && !locks.is_empty() && !fault_injection::is("read-only-unconfirmed") {
             let (home, others) = Box::pin(futures::future::join(leader.confirm(), locks.confirm())).await;
             home.and(others.map_err(BallotError::Blocked))?;
@@ -218,7 +220,7 @@ impl Coordinator {
         Ok(run)
     }
 
-    /// Runs transactions one after the other, each over what those before it have left.
+    /// Runs the transactions sequentially. Each sees the writes of the previous ones.
     async fn run_all(
         &self,
         leader: &mut Leader<'_>,
@@ -243,7 +245,7 @@ impl Coordinator {
         Ok(run)
     }
 
-    /// Runs a transaction, and again each time that it needs more keys.
+    /// Runs a transaction, and reruns it each time that it needs more keys.
     async fn run_one(
         &self,
         leader: &mut Leader<'_>,
@@ -278,7 +280,7 @@ impl Coordinator {
                 Ran::NeedsKeys(_) if run.copies.has_read_too_much() => return Ok(Err(held_too_much().into())),
                 Ran::NeedsKeys(more) => more,
             };
-            // A page that is asked for is here in another state than its collection names, or not at all.
+            // The local copy of a requested page is missing, or is not the version that its collection refers to.
             if run.own_hashes.is_some() && more.iter().any(|key| run.copies.is_local_page(key)) {
                 return Err(BallotError::Differs);
             }
@@ -286,7 +288,7 @@ impl Coordinator {
                 let why = String::from("parts of a collection are missing at too many nodes");
                 return Ok(Err(RequestError::Storage(why).into()));
             }
-            // That others than the first are needed is a guess.
+            // Only the first key is certainly needed. The others are speculative, so skip those in slots that have failed.
             more.extract_if(more.len().min(1).., |key| request.failed_slots.contains(&slot(key))).for_each(drop);
             self.parts.replica.prefetch(more.iter().filter(|key| slot(key) == home)).await;
             if self.check_held(home, &[&keys[..], &more[..]].concat()).is_err() {
@@ -312,7 +314,8 @@ impl Coordinator {
         }
     }
 
-    /// Runs a program. It reads the pages of collections as it goes, so if one might wait for the disk, it runs again on another thread.
+    /// Runs a program. Programs read the pages of collections on demand, so if a read could block on the disk, the program is
+    /// rerun on another thread.
     async fn run_program(&self, program: &Bytes, copies: &Arc<Copies>, by: By) -> Ran {
         let snapshot = Snapshot { objects: copies.clone(), slot: Some(copies.home), by };
         copies.begin_program(false);
@@ -325,7 +328,7 @@ impl Coordinator {
         self.parts.replica.reader().run(Work::Transaction, move |_| programs.run(&program, &snapshot)).await
     }
 
-    /// What each kind of change does to an object is in `dynamo::object::change`.
+    /// Applies a change. `dynamo::object::change` defines the effect of each kind of change on an object.
     fn run_change(
         &self,
         run: &mut Run,
@@ -359,14 +362,15 @@ impl Batch {
         self.requests.iter().flat_map(|request| &request.keys)
     }
 
-    /// Whether a failure leaves open if it is decided, and the next ballot can tell.
+    /// Whether the batch may have been decided despite a failure, and the next ballot can find out.
     pub(super) fn may_be_found_decided(&self) -> bool {
         self.proposed.as_ref().is_some_and(|proposed| !proposed.needs_more_than_quorum)
     }
 }
 
 impl Proposed {
-    /// Whether it is part of what a quorum has of its keys: their objects forget nothing that they have been through.
+    /// Whether the objects from a quorum include this proposal. The check is reliable because an object retains each actor's
+    /// progress after later writes.
     fn is_part_of(&self, objects: &[(Bytes, Object)]) -> bool {
         let has = |(key, object): &(Bytes, Object)| {
             self.written.get(key).is_none_or(|reached| object.progress_of(self.ballot.actor) >= *reached)
@@ -383,7 +387,7 @@ impl Run {
         Self { copies, own_hashes, written, clock, newest: None, replies, bytes: 0 }
     }
 
-    /// Reads keys of any slots.
+    /// Reads keys in any slots.
     async fn read(
         &mut self,
         leader: &mut Leader<'_>,
@@ -404,7 +408,7 @@ impl Run {
         }
         let (own, locked) = Box::pin(futures::future::join(self.read_home(leader, own), locks.read(others))).await;
         let locked = own.and(locked.map_err(BallotError::Blocked))?;
-        // The replicas that were read have seen this time, so a later flush still hides what is written.
+        // The replicas that were read have seen this timestamp, so a later flush still hides the batch's writes.
         replica.observe(locked.clock);
         self.clock.pass(locked.clock.min(replica.now()));
         self.copies.actors.lock().extend(locked.actors);
@@ -412,7 +416,7 @@ impl Run {
         Ok(())
     }
 
-    /// Reads keys of the home slot, from a quorum or here.
+    /// Reads keys in the home slot, from a quorum or locally.
     async fn read_home(&mut self, leader: &mut Leader<'_>, keys: BTreeSet<Bytes>) -> Result<(), BallotError> {
         let objects = match &mut self.own_hashes {
             None => leader.read(keys).await?,
@@ -427,7 +431,7 @@ impl Run {
         Ok(())
     }
 
-    /// Whether a quorum has the same as this node of the keys that were read here.
+    /// Whether a quorum read returns the same objects as the local reads did.
     async fn is_confirmed_by_quorum(&self, leader: &mut Leader<'_>) -> Result<bool, BallotError> {
         let found = leader.read(self.own_hashes.iter().flatten().map(|(key, _)| key.clone()).collect()).await?;
         let is_same = |(key, object): (Bytes, Object)| {
@@ -436,7 +440,7 @@ impl Run {
         Ok(found.into_iter().all(is_same))
     }
 
-    /// Adds a write of the home slot's commit record, and returns the condition that this write meets.
+    /// Adds a write of the home slot's commit record, and returns the condition that this write satisfies.
     fn write_commit_record(&mut self, ballot: BallotNumber) -> Result<Condition, RequestError> {
         let (home, key) = (self.copies.home, commit_record(self.copies.home));
         let before = self.copies.get(&key).ok_or_else(|| unavailable("the commit record was not read"))?;
@@ -448,7 +452,7 @@ impl Run {
         Ok(Condition { home, ballot, counter })
     }
 
-    /// Takes note of what a transaction has written; nothing, if that is too much.
+    /// Records a transaction's writes. Fails, and records nothing, if they are too large.
     fn write(&mut self, writes: Vec<(Bytes, Object)>) -> Result<(), RequestError> {
         let bytes: usize = writes.iter().map(|(key, object)| key.len() + object.encoded_len()).sum();
         if bytes > WRITTEN_BYTES_MAX {

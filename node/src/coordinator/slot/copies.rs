@@ -1,8 +1,9 @@
-//! What the keys of a batch hold while it runs.
+//! The working copies of a batch's keys while it runs.
 //!
-//! They were read before, from a quorum or at this node. Pages of large collections were not, since there may be thousands: a command
-//! that comes to one reads it from this node's storage, and from a quorum if it is missing there. Pages of other slots are always read by
-//! their leaders: a copy here could have the same content and lack later writes of the slot's actor, whose dots would then be issued twice.
+//! The keys are read in advance, from a quorum or locally. Pages of large collections are not, because there may be thousands: a
+//! command reads a page on demand from local storage, or from a quorum if it is missing there. Pages in other slots are always
+//! read by the leaders of those slots. A local copy could have the same content but lack later writes by the slot's actor, whose
+//! dots would then be issued twice.
 
 use crate::coordinator::get::decode;
 use crate::fault_injection;
@@ -21,7 +22,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-/// What was read of keys, and then what the transactions of the batch have written.
+/// The objects that were read, updated with the writes of the batch's transactions.
 pub(super) struct Copies {
     pub(super) replica: Arc<Replica>,
     /// The slot that executes the batch.
@@ -29,14 +30,14 @@ pub(super) struct Copies {
     pub(super) objects: Mutex<HashMap<Bytes, Object>>,
     /// The actors of the other slots.
     pub(super) actors: Mutex<HashMap<u16, Actor>>,
-    /// Of the pages that the transaction which runs now has found at this node.
+    /// Total size of the pages that the running transaction has read locally.
     page_bytes: AtomicUsize,
-    /// Whether that transaction runs on a thread that may wait for the disk.
+    /// Whether the running transaction is on a thread that may block on the disk.
     may_block: AtomicBool,
     has_skipped_pages: AtomicBool,
     /// The databases of other keys whose flush times were used, such as the source of a transfer.
     other_databases: Mutex<BTreeSet<Database>>,
-    /// The time before anything was read.
+    /// The clock before anything was read.
     began: Hlc,
 }
 
@@ -55,14 +56,14 @@ impl Copies {
         }
     }
 
-    /// What is here of a key.
+    /// Returns the local copy of a key.
     pub(super) fn own(&self, key: &Bytes) -> Result<(OwnCopy, Object), ReplicaError> {
         let known = self.replica.own_copy(key)?;
         let object = decode(known.item.object.clone())?;
         Ok((known, object))
     }
 
-    /// Adds what was read, as it is shown.
+    /// Adds objects that were read, without their flushed values.
     pub(super) fn add(&self, objects: Vec<(Bytes, Object)>) {
         let shown = objects.into_iter().map(|(key, object)| {
             let object = self.replica.without_flushed(&key, object);
@@ -71,31 +72,32 @@ impl Copies {
         self.objects.lock().extend(shown);
     }
 
-    /// Whether a database that the batch depends on was flushed since [`Replica::flushes`] returned this.
+    /// Whether a database that the batch depends on has been flushed since [`Replica::flushes`] returned `flushes`.
     pub(super) fn is_flushed_since(&self, flushes: u64) -> bool {
         let (objects, others) = (self.objects.lock(), self.other_databases.lock());
         let mut databases = objects.keys().map(|key| Database::of(key)).chain(others.iter().copied());
         databases.any(|database| self.replica.last_flush(database) > flushes)
     }
 
-    /// Resets the count of pages before a program runs. `may_block`: its thread may wait for the disk.
+    /// Resets the page accounting before a program runs. `may_block` is true if its thread may block on the disk.
     pub(super) fn begin_program(&self, may_block: bool) {
         self.page_bytes.store(0, Ordering::Relaxed);
         self.may_block.store(may_block, Ordering::Relaxed);
         self.has_skipped_pages.store(false, Ordering::Relaxed);
     }
 
-    /// Whether the program was denied a page that it would have had to wait for. Its result is then void.
+    /// Whether the program was denied a page because reading it could block. Its result must then be discarded.
     pub(super) fn has_skipped_pages(&self) -> bool {
         self.has_skipped_pages.load(Ordering::Relaxed)
     }
 
-    /// Whether a key is a page of the home slot that is as good as any other copy, if it is the one that its collection names.
+    /// Whether a key is a content-addressed page in the home slot. The local copy of such a page is valid if it is the version
+    /// that its collection refers to.
     pub(super) fn is_local_page(&self, key: &Bytes) -> bool {
         PageKey::of_stored(key).is_some_and(|page| page.is_content_addressed() && page.slot == self.home)
     }
 
-    /// Whether the pages that the transaction has read are more than it may hold.
+    /// Whether the pages that the transaction has read exceed its memory limit.
     pub(super) fn has_read_too_much(&self) -> bool {
         self.page_bytes.load(Ordering::Relaxed) > HELD_BYTES_MAX
     }
@@ -118,7 +120,8 @@ impl Objects for Copies {
         }
         let (_, page) = self.own(key).ok()?;
         self.page_bytes.fetch_add(page.encoded_len(), Ordering::Relaxed);
-        // If it was never stored here, others may have it. It would stay there for good if only the leader deleted it.
+        // A page that was never stored locally may exist on other replicas. If only the leader deleted it, it would remain there
+        // forever.
         Some(page).filter(|page| !page.is_empty())
     }
 
@@ -151,7 +154,7 @@ mod tests {
     use std::time::Duration;
     use uuid::Uuid;
 
-    /// A holder that lacks everything.
+    /// Returns a replica with no data.
     fn empty_replica() -> Arc<Replica> {
         let (engine, limits): (Arc<dyn Engine>, _) = (Arc::new(MemoryEngine::new()), Limits::default());
         let committer = Committer::inline(engine.clone(), &limits, Duration::ZERO, |_, _| {});
@@ -168,9 +171,10 @@ mod tests {
         Arc::new(Replica::open(parts, &limits).unwrap())
     }
 
-    /// What is missing here need not be missing elsewhere: taken for unused, the pages of a collection would be deleted at all holders.
+    /// Pages that are missing locally may exist elsewhere. If the leader treated a collection's pages as unused, they would be
+    /// deleted on all replicas.
     #[tokio::test]
-    async fn a_leader_asks_for_pages_that_it_lacks() {
+    async fn leader_requests_pages_that_are_missing_locally() {
         let replica = empty_replica();
         let by = replica.by_transaction(replica.transaction_actor(), &mut replica.stopped_clock(), None);
         let by = By { level: LEVEL_NEWEST, ..by };

@@ -1,4 +1,5 @@
-//! The holders of a slot: how a leader asks them, and how this node answers as one.
+//! The messages between a slot's leader and its replicas (*holders*): how the leader sends them, and how this node responds as a
+//! replica.
 
 use super::preference_list;
 use crate::coordinator::attempt::{AttemptError, BallotError, failed, invalid};
@@ -20,23 +21,23 @@ use futures::stream::FuturesUnordered;
 use std::sync::Arc;
 use tokio::time::{Instant, timeout_at};
 
-/// Where a slot is led: by which ring, and so by which lists.
+/// The ring, and therefore the preference lists, that a leader uses for a slot.
 pub(super) struct SlotPlacement {
     pub(super) installed: Arc<Installed>,
     pub(super) slot: u16,
-    /// Epoch since which the lists are what they are.
+    /// The epoch in which the lists last changed.
     pub(super) placement_epoch: u64,
-    /// Whether this node is in the list that serves.
+    /// Whether this node is in the list that currently serves the slot.
     pub(super) serves: bool,
 }
 
 impl SlotPlacement {
-    /// A message to a holder, which is sent now.
+    /// Wraps a message for a replica, together with the current time.
     pub(super) fn ballot(&self, message: &Message, Hlc(now): Hlc) -> Operation {
         Operation::Ballot(Ballot { slot: self.slot.into(), message: message.encode(), now })
     }
 
-    /// The holders that must agree.
+    /// Returns the replicas that must agree, and their quorums.
     pub(super) fn lists(&self) -> Lists {
         let placement = self.installed.placement(slot_token(self.slot));
         let mut lists = Lists::of(self.installed.view.ring(), placement);
@@ -49,8 +50,8 @@ impl SlotPlacement {
 }
 
 impl Coordinator {
-    /// Where this node can lead a slot. `None`: it is not in the list that serves. With `resolves_proposal`, it leads all the
-    /// same, to find out what became of a batch that it has proposed.
+    /// Returns the placement with which this node can lead a slot, or `None` if it is not in the serving list. With
+    /// `resolves_proposal`, it leads even then, to learn the outcome of a batch that it has proposed.
     pub(super) fn slot_placement(
         &self,
         slot: u16,
@@ -62,8 +63,9 @@ impl Coordinator {
         Ok((serves || resolves_proposal).then_some(SlotPlacement { installed, slot, placement_epoch, serves }))
     }
 
-    /// Sends the proposer's messages to all holders and passes their answers to it, until it has a result. For a batch from own copies
-    /// that is: `AcceptIf` to the others, one of them accepts, `AcceptHere`, `Decided`.
+    /// Sends the proposer's messages to all replicas and passes their responses to it, until it has a result. For a batch that
+    /// was computed from local copies, the sequence is: `AcceptIf` to the other replicas, one of them accepts, `AcceptHere`,
+    /// `Decided`.
     pub(super) async fn ask_holders(
         &self,
         placement: &SlotPlacement,
@@ -72,7 +74,7 @@ impl Coordinator {
     ) -> Result<Step, BallotError> {
         let (mut newer, mut missing) = (None, Vec::new());
         loop {
-            // For each question: answers to both of a ballot may wait for slow disks.
+            // Each round gets its own timeout, because both phases of a ballot may wait for slow disks.
             let until = Instant::now() + self.parts.limits.replica_timeout * 2;
             let question = proposer.question();
             let asked = proposer
@@ -105,11 +107,12 @@ impl Coordinator {
                     };
                     missing.push(format!("{} ({why})", placement.installed.name(member)));
                 });
-                // In any list: a new member that alone has the batch may decide it once its list serves.
+                // Count replicas in either list: a new member that is the only one with the batch may decide it once its list
+                // serves.
                 is_accepted |= answer.is_ok();
                 match proposer.on_reply(question, member, answer.ok()) {
                     Step::Waiting => {}
-                    // Whether any has accepted it is known soon.
+                    // Wait for the remaining responses, which will soon show whether any replica has accepted the batch.
                     Step::Failed { .. } if disk_full.is_some() && !answers.is_empty() => {}
                     Step::AcceptHere(me, message) => answers.push(self.ask_holder(placement, me, message)),
                     step => break step,
@@ -136,7 +139,7 @@ impl Coordinator {
         }
     }
 
-    /// Asks a holder, which may be this node, and waits for its answer. An error: what it replied instead.
+    /// Sends a message to a replica, which may be this node, and waits for its answer. The `Err` variant holds any other reply.
     async fn ask_holder(
         &self,
         placement: &SlotPlacement,
@@ -151,7 +154,8 @@ impl Coordinator {
                 let ballot = || placement.ballot(&message, self.parts.replica.now());
                 let ask = || peer.request(Bytes::new(), placement.placement_epoch, ballot());
                 match ask().await {
-                    // A holder that has heard it before says the same again. If it refuses, it may have accepted it all the same.
+                    // Resending is safe, because a replica gives the same answer to a duplicate. If the retry fails, it may still
+                    // have accepted the first message.
                     Err(PeerError::Lost) => match ask().await {
                         Ok(reply::Result::Failure(_)) | Err(_) => Err(PeerError::Lost),
                         again => again,
@@ -177,7 +181,7 @@ impl Coordinator {
         let coordinator = self.clone();
         let (slot, placement_epoch) = (placement.slot, placement.placement_epoch);
         let operation = self.parts.replica.begin_operation();
-        // A task, since others may answer sooner, and what was begun here is to be ended all the same.
+        // Use a task, so that the local work completes even if other replicas form a quorum first.
         let answered = tokio::spawn(async move {
             let _operation = operation;
             let (answer, durable) = coordinator.answer_as_holder(slot, message, placement_epoch).await?;
@@ -192,7 +196,8 @@ impl Coordinator {
         }
     }
 
-    /// Answers a leader as a holder of its slot. The answer may be sent once the write that comes with it is durable: see [`Replica::answer`].
+    /// Responds to a leader as a replica of its slot. The answer may be sent once the write that is returned with it is durable:
+    /// see [`Replica::answer`].
     ///
     /// [`Replica::answer`]: crate::replica::Replica::answer
     pub(in crate::coordinator) async fn answer_as_holder(
@@ -214,15 +219,16 @@ impl Coordinator {
             Message::Read { .. } | Message::Decided(_) => None,
         };
         let answer = self.parts.replica.answer(slot, message, placement_epoch).await?;
-        // Else a batch could be decided of which a reader has not heard. The leader applies it before any client is answered.
+        // Revoke leases, or a batch could be decided without a lease reader knowing of it. The leader may keep its lease, because
+        // it applies the batch before it replies to any client.
         if let Some(leader) = leader.filter(|_| !fault_injection::is("readers-ignored-by-batches")) {
             self.revoke_leases(slot, Some(leader.node())).await;
         }
         Ok(answer)
     }
 
-    /// Reads keys from a quorum in a ballot that another node may lead. `None`: too few can be reached, or the lists or the
-    /// ballot are others by now.
+    /// Reads keys from a quorum, in a ballot that another node may lead. Returns `None` if too few replicas are reachable, or if
+    /// the lists or the ballot have changed.
     fn read_as_holder(
         &self,
         slot: u16,

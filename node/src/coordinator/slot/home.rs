@@ -1,7 +1,7 @@
-//! The home slot's side of a transaction over several slots: the coordinator of a two-phase commit. `participant.rs` is the other side.
+//! The home slot's side of a cross-slot transaction: the coordinator of a two-phase commit. `participant.rs` is the other side.
 //!
-//! An *attempt* is one try to execute and commit a batch. It locks the other slots at their leaders as it reads them, has each prepare an
-//! intent, and reports the outcome. All slots that one node leads share a request.
+//! An *attempt* is one try to execute and commit a batch. It locks the other slots on their leaders as it reads them, has each
+//! slot prepare an intent, and reports the outcome. All slots that one node leads share a request.
 
 use super::lock::Age;
 use super::queue::{OTHER_SLOTS_MAX, QueuedTransaction};
@@ -28,39 +28,41 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
-/// How long the first attempt waits for locks, and so delays the home slot. It doubles with each retry, and each slot [adds](time_for) to it.
+/// How long the first attempt waits for locks, during which it blocks the home slot. It doubles with each retry, and each slot
+/// [adds](time_for) to it.
 const LOCK_TIMEOUT: Duration = Duration::from_millis(100);
 const LOCK_TIMEOUT_DOUBLINGS_MAX: u32 = 5;
 
-/// The other slots of one attempt. Dropping it releases them.
+/// The locks that one attempt holds on other slots. Dropping it releases them.
 pub(super) struct Locks<'a> {
     coordinator: &'a Coordinator,
     id: u64,
     age: Age,
     lock_timeout: Duration,
     deadline: Instant,
-    /// The node that is asked for each slot.
+    /// The node that receives the requests for each slot.
     leaders: BTreeMap<u16, MemberIndex>,
-    /// The nodes that were sent a request, and no outcome yet.
+    /// The nodes that have been sent a request, but not yet the outcome.
     participants: BTreeSet<MemberIndex>,
     /// The size of the objects that the current execution has read.
     pub(super) read_bytes: usize,
-    /// What participants will be told.
+    /// The outcome that will be sent to the participants.
     pub(super) outcome: Outcome,
 }
 
-/// Keys of other slots, as read under their locks.
+/// Keys in other slots, read under their locks.
 #[derive(Default)]
 pub(super) struct Locked {
     pub(super) objects: Vec<(Bytes, Object)>,
-    /// The actor that writes the keys of each slot: that of its leader's ballot.
+    /// The actor that writes the keys of each slot, which is the actor of its leader's ballot.
     pub(super) actors: Vec<(u16, Actor)>,
-    /// The latest of the leaders' clocks before they read. An actor's timestamps must not go back, whichever home slot uses it.
+    /// The latest of the leaders' clocks before they read. An actor's timestamps must never decrease, whichever home slot uses
+    /// the actor.
     pub(super) clock: Hlc,
 }
 
 impl<'a> Locks<'a> {
-    /// An attempt that holds no other slot yet. The caller holds the lock of the home slot.
+    /// Creates an attempt that has locked no other slot yet. The caller must hold the lock of the home slot.
     pub(super) fn new(coordinator: &'a Coordinator, home: u16, requests: &[QueuedTransaction]) -> Self {
         let since_ms = requests.iter().map(|request| request.since_ms).min().unwrap_or_default();
         let retries = requests.iter().map(|request| request.retries).max().unwrap_or_default();
@@ -81,7 +83,7 @@ impl<'a> Locks<'a> {
         self.age.home
     }
 
-    /// When the attempt is aborted, unless it has prepared all slots.
+    /// Returns the time at which the attempt is aborted, unless it has prepared all slots.
     pub(super) fn deadline(&self) -> Instant {
         self.deadline + time_for(self.len())
     }
@@ -95,7 +97,7 @@ impl<'a> Locks<'a> {
         self.leaders.is_empty()
     }
 
-    /// Locks the slots of keys, unless the attempt holds them already, and reads the keys.
+    /// Locks the slots of the keys, unless the attempt already holds those locks, and reads the keys.
     pub(super) async fn read(&mut self, keys: BTreeSet<Bytes>) -> Result<Locked, Blocked> {
         let mut wanted: BTreeMap<u16, Vec<Bytes>> = BTreeMap::new();
         keys.into_iter().for_each(|key| wanted.entry(slot(&key)).or_default().push(key));
@@ -110,7 +112,8 @@ impl<'a> Locks<'a> {
             self.coordinator.extend_timeouts(self.age.home, self.deadline());
         }
         let (mut locked, mut bytes_left) = (Locked::default(), HELD_BYTES_MAX.saturating_sub(self.read_bytes));
-        // Each slot gets a share, which bounds the memory for replies. A larger one reports its size, and is asked again.
+        // Each slot gets a share of the size limit, which bounds the memory for replies. A slot that exceeds its share reports
+        // its size, and is queried again.
         let mut slot_bytes_max = bytes_left / wanted.len().max(1);
         while !wanted.is_empty() {
             let mut withheld_bytes = 0_usize;
@@ -168,15 +171,16 @@ impl<'a> Locks<'a> {
         self.ask_all(steps, self.deadline().min(Instant::now() + timeout)).await
     }
 
-    /// Has each slot confirm with a quorum that its ballot is still in force. Then all reads show one moment.
+    /// Has each slot confirm with a quorum that its ballot is still current. This proves that all reads reflect the same point in
+    /// time.
     pub(super) async fn confirm(&mut self) -> Result<(), Blocked> {
         self.coordinator.slot(self.age.home).lock.set_age(None);
         let steps = self.participants.iter().map(|&member| (member, Step::Confirm(Confirm {}))).collect();
         self.ask_all(steps, self.deadline()).await.map(drop)
     }
 
-    /// Has each slot prepare an intent with its items, or an empty one. Unless the attempt then commits, the caller must give up the ballot
-    /// of the home slot.
+    /// Has each slot prepare an intent with its items, or an empty intent. Unless the attempt then commits, the caller must end
+    /// the ballot of the home slot.
     pub(super) async fn prepare(
         &mut self,
         items: Vec<Item>,
@@ -204,8 +208,8 @@ impl<'a> Locks<'a> {
         self.ask_all(steps, self.deadline()).await.map(drop)
     }
 
-    /// Ends the attempt. After a commit it waits briefly until participants have applied their parts, so that `DBSIZE` counts them. Reads do
-    /// not depend on that: they wait for intents.
+    /// Ends the attempt. After a commit, it waits briefly for the participants to apply their writes, so that `DBSIZE` counts
+    /// them. Reads do not depend on this, because they wait for intents.
     pub(super) async fn finish(mut self) {
         if self.outcome == Outcome::Committed && !self.is_empty() {
             self.coordinator.parts.slots.statistics.commits.inc();
@@ -248,7 +252,8 @@ impl<'a> Locks<'a> {
         Blocked::retry(self.leaders.iter().filter(|(_, leader)| members.contains(leader)).map(|(slot, _)| *slot))
     }
 
-    /// `None`: the node is down, or has released the locks. A request is never sent twice, so locks that were lost are not taken again.
+    /// Sends a request to a participant. Returns `None` if the node is down or has released the locks. A request is never sent
+    /// twice, so that lost locks are not reacquired.
     async fn ask(&self, member: MemberIndex, step: Step) -> Option<AttemptReply> {
         if self.coordinator.is_me(member) {
             return self.coordinator.participate(self.request(step)).await.ok();
@@ -260,13 +265,13 @@ impl<'a> Locks<'a> {
         }
     }
 
-    /// Sends a request without waiting for the reply, and again if the connection breaks.
+    /// Sends a request without waiting for the reply, and resends it once if the connection breaks.
     fn send(&self, member: MemberIndex, step: Step) {
         if self.coordinator.is_me(member) {
             return drop(self.coordinator.participate(self.request(step)));
         }
         let Some(peer) = self.coordinator.parts.peers.by_index(member) else { return };
-        // A node that is stopping waits for the reply.
+        // This guard makes a shutdown of this node wait for the reply.
         let operation = self.coordinator.parts.replica.begin_operation();
         let request = Operation::Attempt(self.request(step));
         let (again, same_peer) = (request.clone(), peer.clone());

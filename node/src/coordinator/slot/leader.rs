@@ -1,8 +1,8 @@
-//! The leader of a hash slot, and the other holders: `dynamo::transaction` over the network.
+//! The leader of a hash slot, which runs the protocol of `dynamo::transaction` with the other replicas over the network.
 //!
-//! A leader *takes over* by preparing a ballot of its own, and keeps that for as long as it can. It ends when another holder takes over, the lists
-//! change, or a commit fails here. One that is lost after a batch was proposed leaves open whether that is decided; the next one
-//! tells.
+//! A leader *takes over* by preparing its own ballot, which it reuses for as long as possible. The ballot ends when another
+//! replica takes over, the preference lists change, or a local commit fails. If a ballot is lost after a batch was proposed, the
+//! batch's outcome is unknown until the next ballot determines it.
 
 use super::holders::SlotPlacement;
 use super::unavailable;
@@ -22,22 +22,23 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A leader proposes without reading first only if it has heard from another replica this recently. Safety does not depend on it. But a leader
-/// that is cut off can then fail a batch before it is proposed, so that its clients know that nothing was written.
+/// A leader proposes without a prior quorum read only if it has heard from another replica within this time. Safety does not
+/// depend on this. It lets a partitioned leader fail a batch before proposing it, so that its clients know that nothing was
+/// written.
 const OWN_COPIES_FOR: Duration = Duration::from_millis(200);
 
-/// What a leader keeps between two batches.
+/// The state that a leader retains between batches.
 #[derive(Default)]
 pub(super) struct Leadership {
-    /// Its ballot. `None`: it has to take over.
+    /// The current ballot, or `None` if the leader must take over first.
     pub(super) proposer: Option<Box<Proposer>>,
-    /// Number of failed commits when the ballot began. A later failure may have taken back what it relies on.
+    /// Number of failed commits when the ballot started. A later failure may have rolled back writes that the ballot relies on.
     failed_commits: u64,
-    /// The highest ballot heard of.
+    /// The highest ballot seen.
     highest: BallotNumber,
 }
 
-/// This node as the leader of a slot. Unless it is [kept](Leader::keep_ballot), its ballot has ended.
+/// This node acting as the leader of a slot. Dropping it ends the ballot, unless the ballot is [kept](Leader::keep_ballot).
 pub(super) struct Leader<'a> {
     coordinator: &'a Coordinator,
     placement: &'a SlotPlacement,
@@ -49,7 +50,8 @@ pub(super) struct Leader<'a> {
 pub(super) struct Prepared(pub(super) Box<Proposer>);
 
 impl<'a> Leader<'a> {
-    /// Continues the ballot in force, or prepares a higher one. Afterwards, a batch of the ballot `fence` is decided or never will be.
+    /// Continues the current ballot, or prepares a higher one. Afterwards, any batch from the ballot `fence` is either decided or
+    /// can never be decided.
     pub(super) async fn begin(
         coordinator: &'a Coordinator,
         placement: &'a SlotPlacement,
@@ -72,7 +74,8 @@ impl<'a> Leader<'a> {
         Ok(Self { coordinator, placement, leadership, proposer })
     }
 
-    /// Reads a key as it is once no batch of the ballot `fence` can be decided any more. It works while the slot has an intent in doubt.
+    /// Fences the ballot `fence`, so that none of its batches can be decided any more, and then reads a key. This works even
+    /// while the slot has an in-doubt intent.
     pub(super) async fn read_after(
         coordinator: &'a Coordinator,
         placement: &'a SlotPlacement,
@@ -96,7 +99,8 @@ impl<'a> Leader<'a> {
         Ok(object)
     }
 
-    /// Also returns the condition of an intent that it has found, if the outcome is unknown here.
+    /// Continues the current ballot, or prepares a higher one. If it finds an intent whose outcome this node does not know, it
+    /// also returns the intent's condition.
     async fn take_over(
         coordinator: &'a Coordinator,
         placement: &'a SlotPlacement,
@@ -110,7 +114,7 @@ impl<'a> Leader<'a> {
         if let Some(proposer) = leadership.proposer.take()
             && *proposer.lists() == placement.lists()
             && leadership.failed_commits == failed_commits
-            // Else another leader has taken over, and what is proposed in this ballot is lost.
+            // A higher promise means that another leader has taken over, so proposals in this ballot would fail.
             && promised <= proposer.ballot()
             && fence.is_none_or(|fence| proposer.has_fenced(fence))
         {
@@ -152,12 +156,12 @@ impl<'a> Leader<'a> {
         self.proposer.ballot()
     }
 
-    /// The actor of all that is written in the ballot.
+    /// Returns the actor of all writes in the ballot.
     pub(super) fn actor(&self) -> Actor {
         self.ballot().actor
     }
 
-    /// Whether a batch may be computed from what this node has. Nodes of level 1 cannot answer such proposals.
+    /// Whether a batch may be computed from the local copies. Nodes at data level 1 do not understand such proposals.
     pub(super) fn may_use_own_copies(&self) -> bool {
         let is_understood = self.placement.installed.view.ring().level > LEVEL_FIRST;
         let (lists, peers) = (self.proposer.lists(), &self.coordinator.parts.peers);
@@ -166,14 +170,14 @@ impl<'a> Leader<'a> {
         is_understood && lists.allows_own_copies() && others.any(is_recent)
     }
 
-    /// How many replicas must have a batch, if so many are wanted and no batch has to be at as many in any case.
+    /// Returns the requested number of replicas if it exceeds the quorum that every batch needs anyway.
     pub(super) fn replicas_above_quorum(&self, replicas: Option<u8>) -> Option<usize> {
         let lists = &self.proposer.lists().accepting;
         replicas.map(usize::from).filter(|&replicas| lists.iter().any(|list| replicas > list.least))
     }
 
-    /// Reads keys from a quorum. A plain write among them that only one replica may have is written back first: a transaction that
-    /// writes nothing would otherwise show a value that later reads miss.
+    /// Reads keys from a quorum. A plain write that may be on only one replica is first written back. Otherwise a read-only
+    /// transaction could return a value that later reads miss.
     pub(super) async fn read(&mut self, keys: BTreeSet<Bytes>) -> Result<Vec<(Bytes, Object)>, BallotError> {
         if keys.is_empty() {
             return Ok(Vec::new());
@@ -199,8 +203,8 @@ impl<'a> Leader<'a> {
         self.ask().await.map(drop)
     }
 
-    /// Proposes a batch, and applies it once a quorum has accepted it. `own_hashes`: hashes of the keys that it was computed from, if those are
-    /// this node's copies. `replicas`: how many must have it, if more than a quorum.
+    /// Proposes a batch, and applies it once a quorum has accepted it. `own_hashes` has the hashes of the keys that the batch
+    /// read, if it read local copies. `replicas` is the number of replicas that must accept it, if that is more than a quorum.
     pub(super) async fn decide(
         mut self,
         items: Vec<Item>,
@@ -216,7 +220,7 @@ impl<'a> Leader<'a> {
         self.finish(step).await
     }
 
-    /// Has a quorum accept an intent. `replicas`: how many must have it, if more than a quorum.
+    /// Has a quorum accept an intent. `replicas` is the number of replicas that must accept it, if that is more than a quorum.
     pub(super) async fn prepare(
         mut self,
         items: Vec<Item>,
@@ -227,7 +231,8 @@ impl<'a> Leader<'a> {
         self.proposer.prepare(items, previous_writes, replicas, condition);
         let Step::Prepared(intent) = self.ask().await? else { return Err(unexpected_step()) };
         let (replica, slot) = (&self.coordinator.parts.replica, self.placement.slot);
-        // The attempt may commit from now on, and reads here wait only for an intent that this node has.
+        // The attempt may commit from now on. Local reads wait only for intents that this node has stored, so drop the read lease
+        // if it lacks this one.
         if replica.undecided_batch(slot)? != Some(intent) && !fault_injection::is("lease-kept") {
             replica.read_leases.drop(slot);
         }
@@ -248,20 +253,21 @@ impl<'a> Leader<'a> {
     /// Applies a batch that has just been decided, and keeps the ballot.
     async fn finish(self, step: Step) -> Result<(), BallotError> {
         let Step::Decided(batch, items) = step else { return Err(unexpected_step()) };
-        // Else what this node has is no base for another batch.
+        // If applying fails, the local copies are not a valid base for another batch.
         if self.apply(batch, items).await.is_ok() {
             self.keep_ballot();
         }
         Ok(())
     }
 
-    /// The current objects of the keys of the last batch, for replicas that have not accepted it. `items`: those of the next batch.
+    /// Returns the current objects for the keys of the previous batch, for replicas that have not accepted it. `items` are the
+    /// writes of the next batch, whose keys are prefetched too.
     async fn previous_writes(&self, items: &[Item]) -> Result<Vec<Item>, BallotError> {
         let replica = &self.coordinator.parts.replica;
         replica.prefetch(items.iter().map(|item| &item.key).chain(self.proposer.keys_before())).await;
         let writes = self.proposer.keys_before().iter().map(|key| Ok(replica.own_copy(key)?.item));
         let writes = writes.collect::<Result<Vec<_>, ReplicaError>>()?;
-        // After a failed commit, the last batch may be missing in what was read.
+        // After a failed commit, the objects that were read may lack the previous batch.
         if replica.failed_commits() == self.leadership.failed_commits {
             Ok(writes)
         } else {
@@ -273,11 +279,12 @@ impl<'a> Leader<'a> {
         self.coordinator.ask_holders(self.placement, &mut self.leadership.highest, &mut self.proposer).await
     }
 
-    /// Applies a batch that is decided, and has the other holders do so. An error: that has failed here.
+    /// Applies a decided batch, and notifies the other replicas so that they apply it too. Fails if it could not be applied
+    /// locally.
     async fn apply(&self, batch: BatchId, items: Vec<Item>) -> Result<(), ReplicaError> {
         let (parts, placement) = (&self.coordinator.parts, self.placement);
         let mut applied = pin!(async {
-            // Else the slot has moved to other nodes since the batch was proposed.
+            // The slot may have moved to other nodes since the batch was proposed.
             if placement.installed.me.is_some_and(|me| self.proposer.holders().contains(&me)) {
                 parts.replica.apply(placement.slot, batch, items).await?;
             }
@@ -285,16 +292,17 @@ impl<'a> Leader<'a> {
         });
         let at_once = applied.as_mut().now_or_never();
         if !matches!(at_once, Some(Ok(()))) && !fault_injection::is("told-before-applied") {
-            // Others need not wait for a disk that stands still: they are told, and this node no longer reads the slot alone.
+            // The other replicas are notified without waiting for a stalled local disk, so this node must stop serving the slot
+            // under its read lease.
             parts.replica.read_leases.drop(placement.slot);
         }
         let decided = placement.ballot(&Message::Decided(batch), parts.replica.now());
-        // A node that stops waits for the answers.
+        // This guard makes a shutdown of this node wait for the replies.
         let operation = parts.replica.begin_operation();
         for member in self.proposer.holders().into_iter().filter(|&member| placement.installed.me != Some(member))
         {
             if let Some(peer) = parts.peers.by_index(member) {
-                // Should it not arrive, the next proposal tells, or the holder finds out.
+                // If this message is lost, the replica learns the decision from the next proposal or through recovery.
                 let operation = operation.clone();
                 let _ = peer.send(Bytes::new(), placement.placement_epoch, decided.clone(), |_| drop(operation));
             }

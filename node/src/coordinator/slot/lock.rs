@@ -1,7 +1,8 @@
-//! The lock that a leader takes to execute a batch on a hash slot, or to hold the slot for the batch of another one.
+//! The lock that a leader takes to execute a batch on a hash slot, or to reserve the slot for another slot's batch.
 //!
-//! Deadlocks are prevented by *wait-die* (Rosenkrantz, Stearns and Lewis, 1978): a transaction that holds locks never waits for an older one
-//! that may still request more. It releases its locks and retries with the same age, so it eventually becomes the oldest.
+//! Deadlocks are prevented by *wait-die* (Rosenkrantz, Stearns and Lewis, 1978): a transaction that holds locks never waits for
+//! an older one that may still request more. It releases its locks and retries with the same age, so it eventually becomes the
+//! oldest.
 
 use super::leader::Leadership;
 use crate::fault_injection;
@@ -9,7 +10,7 @@ use parking_lot::Mutex;
 use std::pin::pin;
 use tokio::sync::{MutexGuard, Notify};
 
-/// The priority of a batch over several slots. Lower is older.
+/// The priority of a cross-slot batch. Lower is older.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Age {
     /// When its oldest transaction arrived, in milliseconds since 1970.
@@ -34,12 +35,12 @@ pub(super) struct SlotGuard<'a> {
 }
 
 impl SlotLock {
-    /// Waits for the lock. The caller must hold no other.
+    /// Waits for the lock. The caller must not hold another slot's lock.
     pub(super) async fn lock(&self) -> SlotGuard<'_> {
         SlotGuard { lock: self, leadership: self.leadership.lock().await }
     }
 
-    /// Waits for the lock on behalf of a batch that holds others. `None`: an older batch has it.
+    /// Waits for the lock on behalf of a batch that holds other locks. Returns `None` if an older batch holds it.
     pub(super) async fn lock_for(&self, age: Age) -> Option<SlotGuard<'_>> {
         let taken_by_older = async {
             loop {

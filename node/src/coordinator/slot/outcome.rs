@@ -1,7 +1,7 @@
-//! The outcome of a transaction over several slots, for a leader that has found one of its intents.
+//! Determines the outcome of a cross-slot transaction, for a leader that has found one of its intents.
 //!
-//! Any copy of the home slot's commit record can prove a commit. An abort takes the leader of the home slot: it fences the ballot of the
-//! attempt, so that the commit can no longer be decided, and then reads the commit record from a quorum.
+//! Any copy of the home slot's commit record can prove a commit. Only the leader of the home slot can prove an abort: it fences
+//! the attempt's ballot, so that the commit can no longer be decided, and then reads the commit record from a quorum.
 
 use super::leader::Leader;
 use super::pause_after;
@@ -18,10 +18,10 @@ use dynamo::transaction::Condition;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 
-/// How many outcomes a node remembers.
+/// Maximum number of cached outcomes.
 const OUTCOMES_MAX: usize = 256;
 
-/// Recent outcomes, so that the slots of one attempt need one query. An outcome never changes.
+/// A cache of recent outcomes, so that all slots of one attempt need only one query. An outcome never changes.
 #[derive(Default)]
 pub(super) struct Outcomes(Mutex<VecDeque<(Condition, bool)>>);
 
@@ -55,7 +55,8 @@ impl Coordinator {
         (is_met || fault_injection::is("outcome-from-own-copy")).then_some(is_met)
     }
 
-    /// Finds out whether an attempt has committed, so that it is [known](Self::known_outcome). The caller must hold no slot's lock.
+    /// Determines whether an attempt has committed, so that the outcome is [known](Self::known_outcome). The caller must not hold
+    /// any slot's lock.
     pub(super) async fn learn_outcome(&self, condition: Condition) -> Result<(), RequestError> {
         let ask = || async {
             match self.known_outcome(condition).await {

@@ -1,8 +1,8 @@
-//! A participant in a transaction over several slots: this node locks, reads and prepares the slots that it leads for an attempt of another
-//! slot's batch. `home.rs` is the other side.
+//! The participant's side of a cross-slot transaction. On behalf of an attempt by another slot's batch, this node locks, reads
+//! and prepares the slots that it leads. `home.rs` is the other side.
 //!
-//! One task serves each attempt and owns its locks. It ends with the outcome, with the first failure, or when the home node is down. No timeout
-//! decides an outcome: an intent that is left over is resolved by asking the home slot (`outcome.rs`).
+//! One task serves each attempt and owns its locks. The task exits when the outcome arrives, on the first failure, or when the
+//! home node is down. A timeout never decides an outcome: a leftover intent is resolved by asking the home slot (`outcome.rs`).
 
 use super::holders::SlotPlacement;
 use super::leader::{Leader, Prepared};
@@ -29,19 +29,19 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-/// Maximum number of attempts that this node takes part in.
+/// Maximum number of concurrent attempts in which this node participates.
 const ATTEMPTS_MAX: usize = 32_768;
-/// Maximum number of slots of one attempt that wait for their replicas at a time.
+/// Maximum number of slots of one attempt that wait for their replicas concurrently.
 const SLOTS_AT_ONCE: usize = 512;
-/// How often a participant without a request checks that the home node is up.
+/// Interval at which an idle participant checks that the home node is up.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The attempts that this node takes part in, by their ids.
+/// The attempts in which this node participates, by ID.
 #[derive(Default)]
 pub(super) struct Participants(Mutex<HashMap<u64, Inbox>>);
 
 struct Inbox {
-    /// One request at a time, and the outcome.
+    /// Holds at most one request and the outcome.
     requests: mpsc::Sender<Request>,
     /// Interrupts the wait for a lock when the outcome arrives.
     ended: CancellationToken,
@@ -54,22 +54,23 @@ struct Participant<'a> {
     age: Age,
     ended: CancellationToken,
     slots: BTreeMap<u16, HeldSlot<'a>>,
-    /// The condition of this attempt, from when intents are proposed until they are applied.
+    /// The condition of this attempt. Set from the time that intents are proposed until they are applied.
     condition: Option<Condition>,
-    /// The conditions of intents of other attempts that were found in the slots.
+    /// The conditions of other attempts' in-doubt intents that were found in the slots.
     doubts: Vec<Condition>,
 }
 
 struct HeldSlot<'a> {
     guard: SlotGuard<'a>,
     placement: SlotPlacement,
-    /// Whether it has been read. From then on the lock is valid only in the same ballot.
+    /// Whether the slot has been read. From then on, the lock is valid only within the same ballot.
     has_ballot: bool,
     prepared: Option<Prepared>,
 }
 
 impl Coordinator {
-    /// Passes a request of an attempt to its participant here. The receiver fails if there is none: its locks have been released.
+    /// Passes an attempt's request to its local participant. The receiver fails if there is no participant, which means that the
+    /// locks have been released.
     pub(in crate::coordinator) fn participate(&self, attempt: Attempt) -> oneshot::Receiver<AttemptReply> {
         let (Attempt { id, now, step }, (reply_tx, reply)) = (attempt, oneshot::channel());
         let Some(step) = step else { return reply };
@@ -121,13 +122,13 @@ impl Coordinator {
         for condition in doubts {
             let _ = Box::pin(self.learn_outcome(condition)).await;
         }
-        // Reads of the keys wait for these intents, so they are not left to the periodic recovery.
+        // Resolve these intents now instead of leaving them to periodic recovery, because they block reads of their keys.
         if !intents.is_empty() {
             Box::pin(self.conclude_all(intents)).await;
         }
     }
 
-    /// Waits for the next request of an attempt. `None`: none can be expected any more.
+    /// Waits for the next request of an attempt. Returns `None` if no more requests can be expected.
     async fn next_request(&self, requests: &mut mpsc::Receiver<Request>, home_node: NodeId) -> Option<Request> {
         let peers = &self.parts.peers;
         let unreachable = async {
@@ -174,7 +175,7 @@ impl Participant<'_> {
         if coordinator.parts.replica.pauses.any() && !fault_injection::is("cut-unpaused") {
             return Err(Blocked::retry(wanted.into_keys()));
         }
-        // Checked first, so that an attempt that must retry delays no other.
+        // Check all locks first, so that an attempt that must retry does not delay others.
         let taken = new.iter().copied().filter(|&slot| coordinator.slot(slot).lock.is_held_by_older(self.age));
         if taken.clone().next().is_some() {
             return Err(Blocked::retry(taken));
@@ -210,7 +211,7 @@ impl Participant<'_> {
     async fn prepare(&mut self, Prepare { condition, items, replicas }: Prepare) -> Result<(), Blocked> {
         let mut by_slot: BTreeMap<u16, Vec<Item>> = BTreeMap::new();
         for KeyObject { key, object } in items {
-            // The leader retains the keys of its last batch, and a slice would retain the whole request.
+            // Copy the key: the leader retains the keys of its last batch, and a slice would retain the whole request.
             by_slot.entry(slot(&key)).or_default().push(Item { key: Bytes::copy_from_slice(&key), object });
         }
         let is_held = by_slot.keys().all(|slot| self.slots.contains_key(slot));
@@ -312,7 +313,8 @@ impl HeldSlot<'_> {
     }
 }
 
-/// Runs one operation for each slot, all to their end: to cancel one would end its ballot. Conditions in doubt are added to `doubts`.
+/// Runs one operation for each slot. All run to completion, because cancelling one would end its ballot. The conditions of
+/// in-doubt intents are added to `doubts`.
 async fn for_all_slots<T, F: Future<Output = Result<T, BallotError>>>(
     operations: Vec<(u16, F)>,
     doubts: &mut Vec<Condition>,

@@ -1,4 +1,4 @@
-//! The transactions that wait for a hash slot at its leader, and the task that executes them in batches.
+//! The queue of transactions at a hash slot's leader, and the task that executes them in batches.
 
 use super::batch::{Batch, Reply, SHARED_BYTES_MAX};
 use super::home::Locks;
@@ -18,19 +18,19 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout_at};
 
-/// Maximum number of transactions that wait for a slot.
+/// Maximum number of queued transactions per slot.
 const WAITING_MAX: usize = 10_000;
 /// Maximum number of transactions in a batch.
 const SHARED_MAX: usize = 1000;
 /// A batch takes no more transactions once it needs this many other slots.
 pub(super) const OTHER_SLOTS_MAX: usize = 256;
-/// The backoff after a lock was refused starts with this, plus a share for each slot that has to be locked again.
+/// Initial backoff after a lock was refused. `BACKOFF_PER_SLOT` is added for each slot that must be locked again.
 const BACKOFF: Duration = Duration::from_millis(1);
 const BACKOFF_PER_SLOT: Duration = Duration::from_micros(50);
 const BACKOFF_DOUBLINGS_MAX: u32 = 5;
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
 
-/// A hash slot, as this node leads it.
+/// This node's leader state for one hash slot.
 #[derive(Default)]
 pub(super) struct Slot {
     queue: Mutex<Queue>,
@@ -40,37 +40,40 @@ pub(super) struct Slot {
 #[derive(Default)]
 struct Queue {
     waiting: VecDeque<QueuedTransaction>,
-    /// Whether a task waits for the lock to take the next batch. There is one at most, so that lock requests do not starve.
+    /// Whether a task is waiting for the lock to run the next batch. At most one task waits, so that other slots' lock requests
+    /// do not starve.
     is_scheduled: bool,
-    /// Until when a transaction over many slots may run. No transaction of this slot times out before.
+    /// The deadline of a running transaction over many slots. No transaction on this slot times out before then.
     busy_until: Option<Instant>,
 }
 
 /// A transaction that waits for its result.
 pub(super) struct QueuedTransaction {
     pub(super) keys: Vec<Bytes>,
-    /// The size of those in the home slot.
+    /// Total size of its keys' values in the home slot.
     held_bytes: usize,
     pub(super) transaction: Transaction,
-    /// The other slots that it has named or asked for.
+    /// The other slots that it has declared or requested.
     pub(super) other_slots: BTreeSet<u16>,
-    /// Slots that have failed it. Their keys are no longer read on a guess.
+    /// Slots from which a read has failed. Their keys are no longer read speculatively.
     pub(super) failed_slots: BTreeSet<u16>,
     /// When it arrived, in milliseconds since 1970.
     pub(super) since_ms: u64,
-    /// When it stops waiting for other slots, early enough to report that nothing was written. Each slot [adds](time_for) to it.
+    /// When it stops waiting for other slots. This is early enough to report that nothing was written. Each slot [adds](time_for)
+    /// to it.
     pub(super) deadline: Instant,
-    /// How often it was blocked by another slot.
+    /// Number of times that another slot has blocked it.
     pub(super) retries: u32,
-    /// Whether it gets a batch of its own, since an earlier one read too much.
+    /// Whether it gets its own batch, because an earlier batch exceeded the read limit.
     is_alone: bool,
     reply_tx: oneshot::Sender<Reply>,
-    /// Keeps tombstones and version vectors from being collected. After a lost ballot, they show whether the transaction committed.
+    /// Keeps tombstones and version vectors from being collected, because after a lost ballot they show whether the transaction
+    /// committed.
     _operation: OperationGuard,
 }
 
 impl Queue {
-    /// Removes the transactions of the next batch, except those whose clients no longer wait.
+    /// Dequeues the transactions for the next batch, and drops those whose clients no longer wait.
     fn take_batch(&mut self) -> Vec<QueuedTransaction> {
         let (mut bytes, mut keys, mut slots) = (0, HashSet::new(), HashSet::new());
         let Some(first) = self.waiting.front() else { return Vec::new() };
@@ -80,7 +83,7 @@ impl Queue {
             let is_first = keys.is_empty();
             let is_alike = request.transaction.replicas == first.transaction.replicas && !request.is_alone;
             let fits = is_alike && bytes <= SHARED_BYTES_MAX && slots.len() <= OTHER_SLOTS_MAX;
-            // Transactions on the same keys share their copies.
+            // Transactions on the same keys share their copies, so count the size only if a key is new.
             let new = request.keys.iter().filter(|&key| keys.insert(key)).count();
             bytes += if new > 0 { request.held_bytes } else { 0 };
             is_first || fits
@@ -96,8 +99,8 @@ impl QueuedTransaction {
         let _ = self.reply_tx.send(reply);
     }
 
-    /// Records that some slots have failed to read keys, of which only the first is certainly needed. Returns whether the transaction may
-    /// succeed without these slots.
+    /// Records that reading `keys` has failed in some slots. Only the first key is certainly needed. Returns whether the
+    /// transaction may succeed without these slots.
     pub(super) fn may_avoid(&mut self, slots: &BTreeSet<u16>, keys: &[Bytes]) -> bool {
         if self.failed_slots.is_superset(slots) || keys.first().is_some_and(|key| slots.contains(&slot(key))) {
             return false;
@@ -115,7 +118,7 @@ impl QueuedTransaction {
 }
 
 impl Coordinator {
-    /// Queues a transaction for the next batch of its home slot, that of the first key, and waits for its reply.
+    /// Queues a transaction for the next batch of its home slot (the slot of the first key), and waits for its reply.
     pub(super) async fn transact_here(
         &self,
         keys: Vec<Bytes>,
@@ -132,7 +135,8 @@ impl Coordinator {
         }
     }
 
-    /// Keeps the transactions of a slot waiting for an attempt over many slots, which ends by this deadline.
+    /// Extends the timeouts of a slot's transactions, so that they can wait for an attempt over many slots that ends by
+    /// `deadline`.
     pub(super) fn extend_timeouts(&self, slot: u16, deadline: Instant) {
         let mut queue = self.slot(slot).queue.lock();
         queue.busy_until = queue.busy_until.max(Some(deadline + self.parts.limits.request_timeout / 10));
@@ -174,14 +178,14 @@ impl Coordinator {
         reply.await.unwrap_or_else(|_| Err(uncertain("this node is stopping").into()))
     }
 
-    /// Changes the queue of a slot, and schedules a batch if transactions wait afterwards.
+    /// Modifies the queue of a slot, and schedules a batch if the queue is then not empty.
     fn change_queue<R>(&self, slot: u16, change: impl FnOnce(&mut Queue) -> R) -> R {
         let mut queue = self.slot(slot).queue.lock();
         let result = change(&mut queue);
         if !queue.is_scheduled && !queue.waiting.is_empty() {
             queue.is_scheduled = true;
             drop(queue);
-            // A task of its own, so that a client that disconnects does not interrupt the batch.
+            // Use a separate task, so that a client's disconnection does not cancel the batch.
             tokio::spawn(self.clone().lead(slot));
         }
         result
@@ -196,8 +200,8 @@ impl Coordinator {
         }
     }
 
-    /// Executes one batch of the transactions that wait for a slot, and answers them. A lost ballot is followed by a higher one, until the
-    /// batch times out.
+    /// Executes one batch of a slot's queued transactions, and replies to them. After a lost ballot it retries with a higher one,
+    /// until the batch times out.
     async fn lead(self, slot: u16) {
         let mut guard = self.slot(slot).lock.lock().await;
         let requests = self.change_queue(slot, |queue| {
@@ -232,7 +236,7 @@ impl Coordinator {
             };
             drop(locks);
             if let BallotError::InDoubt(condition) = error {
-                // Without the lock: the home slot of that intent may need an outcome from this one.
+                // Release the lock first, because the home slot of that intent may need an outcome from this slot.
                 let kept = fault_injection::is("asks-under-lock").then_some(guard);
                 let learned = timeout_at(batch.until, Box::pin(self.learn_outcome(condition))).await;
                 drop(kept);
@@ -252,7 +256,7 @@ impl Coordinator {
         batch.requests.into_iter().for_each(|request| request.reply(Err(error.clone())));
     }
 
-    /// Waits until a batch may try again after its ballot has ended, or returns the error for its clients.
+    /// Waits until a batch may retry after its ballot has ended, or returns the error for its clients.
     async fn before_next_ballot(&self, batch: &mut Batch, error: BallotError) -> Result<(), AttemptError> {
         let is_late = Instant::now() >= batch.until;
         match error {

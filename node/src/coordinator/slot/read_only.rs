@@ -1,7 +1,8 @@
-//! A program that only reads keys of several slots takes no locks. The client's node reads the keys twice, each from a majority.
+//! Lock-free execution of read-only programs across slots. The client's node reads the keys twice, each time from a majority.
 //!
-//! Each read is linearizable and waits for intents, and an object never returns to an earlier state while an operation keeps tombstones from
-//! being collected. So if both passes find the same objects, all keys held them at the moment between the passes.
+//! Each read is linearizable and waits for intents. An object never returns to an earlier state, because the operation keeps
+//! tombstones from being collected. So if both passes find the same objects, all keys had those values at a moment between the
+//! passes.
 
 use crate::coordinator::{Consistency, Coordinator, RequestError};
 use crate::fault_injection;
@@ -11,11 +12,12 @@ use dynamo::object::Object;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Maximum number of keys that are read at a time.
+/// Maximum number of keys that are read concurrently.
 const READS_MAX: usize = 64;
 
 impl Coordinator {
-    /// Returns the reply of a program. `None`: it has to execute as a transaction, since keys have changed, or it writes or reads too much.
+    /// Runs a program without locks, and returns its reply. Returns `None` if it must execute as a transaction instead: because
+    /// keys have changed, because it writes, or because it reads too much.
     pub(in crate::coordinator) async fn run_without_locks(
         &self,
         keys: &[Bytes],

@@ -1,4 +1,5 @@
-//! Batches that a leader has left undecided, since it died or was cut off, or because the lists of its slot are about to change.
+//! Recovers batches that a crashed or partitioned leader has left undecided, and decides a slot's last batch again before its
+//! preference lists change.
 
 use super::leader::Leader;
 use super::{pause_after, preference_list};
@@ -11,13 +12,13 @@ use futures::StreamExt;
 use std::collections::HashMap;
 use std::time::Duration;
 
-/// Pause between two looks at what is undecided.
+/// Interval between checks for undecided batches.
 const UNDECIDED_PAUSE: Duration = Duration::from_millis(500);
-/// Maximum number of slots that are [concluded](Coordinator::conclude) at a time.
+/// Maximum number of slots that are [concluded](Coordinator::conclude) concurrently.
 pub(in crate::coordinator) const CONCLUDED_AT_ONCE: usize = 64;
 
 impl Coordinator {
-    /// Has a batch decided on a slot by the lists since that epoch, unless one was.
+    /// Ensures that a batch has been decided on a slot by the preference lists that date from `placement_epoch`.
     pub(in crate::coordinator) async fn conclude(
         &self,
         slot: u16,
@@ -27,7 +28,7 @@ impl Coordinator {
         let mut overtaken = 0;
         while !is_done()? {
             let mut guard = self.slot(slot).lock.lock().await;
-            // The batch before may have done it.
+            // The previous holder of the lock may have decided one.
             if is_done()? {
                 break;
             }
@@ -35,7 +36,7 @@ impl Coordinator {
             let placement =
                 self.slot_placement(slot, false)?.filter(|placement| placement.placement_epoch == placement_epoch);
             let placement = placement.ok_or(AttemptError::Retry)?;
-            // Taking over does it.
+            // Force a takeover, which decides a batch.
             guard.leadership.proposer = None;
             let any_ballot = Some(BallotNumber::default());
             let taken_over = Leader::begin(self, &placement, &mut guard.leadership, any_ballot).await;
@@ -66,8 +67,8 @@ impl Coordinator {
     }
 }
 
-/// Decides batches that stay undecided here for longer than a healthy leader takes: it may have died, or
-/// this node has not heard from it.
+/// Decides batches that remain undecided on this node for longer than a healthy leader takes. The leader may have crashed, or its
+/// decision may not have reached this node.
 pub async fn recover_pending_transactions(coordinator: Coordinator) {
     let mut before: HashMap<u16, ((BatchId, BallotNumber), usize)> = HashMap::new();
     loop {
@@ -76,11 +77,11 @@ pub async fn recover_pending_transactions(coordinator: Coordinator) {
         let (mut now, mut overdue) = (HashMap::new(), Vec::new());
         for (slot, batch) in coordinator.parts.replica.undecided() {
             let Ok(promised) = coordinator.parts.replica.promised(slot) else { continue };
-            // A newer promise says that another leader is deciding it.
+            // A newer promise means that another leader is deciding the batch, and restarts the count.
             let state = (batch, promised);
             let looks = before.get(&slot).filter(|(known, _)| *known == state).map_or(1, |(_, looks)| looks + 1);
             let rank = preference_list(&installed, slot).iter().position(|&member| installed.me == Some(member));
-            // One after the other, so that holders do not overtake each other.
+            // Stagger recovery by rank, so that replicas do not preempt each other.
             if rank.is_some_and(|rank| looks > 2 * rank + 1) {
                 overdue.push(slot);
             } else if rank.is_none() {
