@@ -1,4 +1,5 @@
-//! This node's side of a stream to one peer: connect, batch what is queued, hand out the answers, notice silence.
+//! The client side of the stream to one peer. It connects, sends queued requests in batches, dispatches replies, and detects
+//! timeouts.
 
 use super::Peers;
 use super::frames::{FrameError, FrameReader, FrameWriter, greeting, with_ring};
@@ -22,39 +23,40 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 use uuid::Uuid;
 
-/// How long a peer that has accepted a connection may take to say who it is: it may have many to open at once.
+/// How long a peer may take to send its handshake after accepting a connection. It may be opening many connections concurrently.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a connection for bulk calls may take.
+/// Timeout for opening a connection for bulk calls.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Requests wait this long for a peer that was not reached yet: it or this node has only just come.
+/// How long requests wait for the first connection to a peer, when that peer or this node has only just started or joined.
 const FIRST_CONTACT_MAX: Duration = Duration::from_secs(2);
-/// Requests wait this long for a peer that was lost. It may be this node that was held up, so that all its peers have given
-/// it up; it has them back in a moment.
+/// How long requests wait for a peer to reconnect. This node may have been paused, so that all its peers closed their streams. In
+/// that case it reconnects quickly.
 const LOST_CONTACT_MAX: Duration = Duration::from_secs(1);
 const RETRY_MIN: Duration = Duration::from_millis(50);
 const RETRY_MAX: Duration = Duration::from_millis(500);
-/// Most messages about what commands do to keys that the peer has yet to confirm. There are none of what is done meanwhile.
+/// Maximum number of keyspace events that the peer has not acknowledged yet. Further events are dropped.
 const EVENTS_MAX: u32 = 10_000;
-/// Most bytes of large replies in flight from one peer. Its other replies wait behind this much at most, or behind one larger reply.
+/// Maximum total size of the large replies in flight from one peer. Its other replies queue behind at most this many bytes, or
+/// behind a single larger reply.
 const LARGE_REPLY_BYTES_MAX: u32 = 2 << 20;
-/// Requests that go into one frame at most.
+/// Maximum number of requests in one frame.
 const BATCH_REQUESTS_MAX: usize = 512;
-/// Bytes that go into one frame, give or take one request.
+/// Maximum size of one frame, which the last request may exceed.
 pub(super) const BATCH_BYTES_MAX: usize = 1 << 20;
 
-/// Why a peer gave no answer.
+/// The reason why a request to a peer got no reply.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PeerError {
-    /// There is no stream to it now. The request was not sent.
+    /// There is no stream to the peer. The request was not sent.
     #[error("not connected")]
     Down,
-    /// The stream broke before the answer. The request may have been carried out.
+    /// The stream broke before the reply arrived. The request may have been executed.
     #[error("connection lost")]
     Lost,
-    /// It owes too many answers. The request was not sent.
+    /// The peer has too many outstanding requests. The request was not sent.
     #[error("the send queue is full")]
     Overloaded,
-    /// It answered something that makes no sense.
+    /// The peer sent an invalid reply.
     #[error("protocol error")]
     Protocol,
 }
@@ -67,27 +69,27 @@ pub struct Peer {
     queue: mpsc::Sender<Request>,
     unanswered_bytes: Arc<UnansweredBytes>,
     requests_max: usize,
-    /// For messages about what commands do to keys, each until it is confirmed.
+    /// One permit for each unacknowledged keyspace event.
     event_permits: Arc<Semaphore>,
-    /// One permit for each byte.
+    /// One permit for each byte of large replies in flight.
     large_reply_permits: Arc<Semaphore>,
     pub(super) pending: PendingRequests,
-    /// For pages and digests: a connection of its own, so that bulk does not stand in the way of requests.
+    /// A separate connection for pages and digests, so that bulk transfers do not delay requests.
     bulk: OnceCell<Channel>,
     up: AtomicBool,
-    /// What it said of itself when the last stream to it began.
+    /// The peer's handshake on the most recent stream.
     hello: parking_lot::Mutex<Hello>,
-    /// Whether it is about to stop: it answers what it was asked, and is asked no more.
+    /// Whether the peer is shutting down. It replies to outstanding requests, and is sent no new ones.
     leaving: AtomicBool,
     pub(super) health: PeerHealth,
-    /// Until when requests wait for a stream, if there is none.
+    /// The time until which requests wait for a stream, if there is none.
     expected_until: parking_lot::Mutex<Instant>,
     pub(super) probe: Probe,
     closed: CancellationToken,
 }
 
 impl Peer {
-    /// A peer, and where its requests wait to be sent. `unanswered_bytes`: of all peers.
+    /// Creates a peer, and the receiver of its send queue. `unanswered_bytes` is the counter that all peers share.
     pub(super) fn new(
         member: &Member,
         limits: &Limits,
@@ -117,70 +119,72 @@ impl Peer {
         (peer, source)
     }
 
-    /// For so many messages about what a command has done to keys, until all of them are confirmed. `None`: the peer does not keep up.
+    /// Reserves capacity for this many keyspace events. Hold the permit until all of them are acknowledged. Returns `None` if the
+    /// peer is not keeping up.
     #[must_use]
     pub fn permit_events(&self, messages: usize) -> Option<Arc<OwnedSemaphorePermit>> {
-        // Those of one large command are sent together.
+        // Cap the count, so that the events of one large command can still be sent together.
         let permits = u32::try_from(messages).map_or(EVENTS_MAX, |messages| messages.min(EVENTS_MAX));
         self.event_permits.clone().try_acquire_many_owned(permits).ok().map(Arc::new)
     }
 
-    /// Waits, in order of arrival, until the stream has room for a large reply. Hold the result until that reply has arrived.
+    /// Waits, in order of arrival, until the stream has capacity for a large reply. Hold the permit until that reply has arrived.
     pub async fn reserve_large_reply(&self, bytes: u64) -> Option<OwnedSemaphorePermit> {
         let permits = u32::try_from(bytes).unwrap_or(u32::MAX).min(LARGE_REPLY_BYTES_MAX);
         self.large_reply_permits.clone().acquire_many_owned(permits).await.ok()
     }
 
-    /// Identity of its data directory.
+    /// Returns the identity of the peer's data directory.
     #[must_use]
     pub fn incarnation(&self) -> Uuid {
         self.incarnation
     }
 
-    /// The low 64 bits of that.
+    /// Returns the low 64 bits of the peer's incarnation.
     #[must_use]
     pub fn node_id(&self) -> NodeId {
         self.incarnation.as_u64_pair().1
     }
 
-    /// Name for people.
+    /// Returns the peer's human-readable name.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// `host:port` it is reached at.
+    /// Returns the peer's address, as `host:port`.
     #[must_use]
     pub fn address(&self) -> &str {
         &self.address
     }
 
-    /// Whether it is to be sent requests: there is a stream to it, and it is neither silent for longer than is likely
-    /// nor fails to answer. This is the view of this node alone.
+    /// Whether requests should be routed to the peer: it is connected, its heartbeats are not overdue, and its replies have not
+    /// stalled. This is only the local node's view.
     #[must_use]
     pub fn is_up(&self) -> bool {
         self.is_connected() && self.health.is_alive()
     }
 
-    /// Whether there is a stream to it that takes requests. A suspected peer can still be sent some; they may not be answered.
+    /// Whether there is a stream to the peer that accepts requests. A suspected peer can still be sent requests, but may not
+    /// reply.
     #[must_use]
     pub fn is_connected(&self) -> bool {
         self.up.load(Ordering::Acquire) && !self.leaving.load(Ordering::Acquire)
     }
 
-    /// What it can do, by what it said when the last stream to it began.
+    /// Returns the peer's capabilities, from its handshake on the most recent stream.
     #[must_use]
     pub fn hello(&self) -> Hello {
         self.hello.lock().clone()
     }
 
-    /// Whether it answers.
+    /// Returns the failure detector for the peer.
     #[must_use]
     pub fn health(&self) -> &PeerHealth {
         &self.health
     }
 
-    /// Whether it can be reached now. One that has had no reason to give a sign of life is given one.
+    /// Returns whether the peer is reachable now. An idle peer that has not been heard from recently is pinged.
     pub(crate) async fn answers(self: &Arc<Self>) -> bool {
         if !self.is_up() || self.health.was_heard_within(SUSPECTED_AFTER) {
             return self.is_up();
@@ -188,34 +192,34 @@ impl Peer {
         matches!(tokio::time::timeout(SUSPECTED_AFTER, self.ping()).await, Ok(Ok(_)))
     }
 
-    /// A round trip that does nothing.
+    /// Sends a no-op request, and waits for the reply.
     pub(super) async fn ping(self: &Arc<Self>) -> Answer {
         self.request(Bytes::new(), 0, Operation::Read(Read::default())).await
     }
 
-    /// Whether there is no stream to it, but probably will be in a moment, so that requests wait for that.
+    /// Whether there is no stream to the peer, but one is expected shortly. Requests then wait for it.
     #[must_use]
     pub fn is_expected(&self) -> bool {
         !self.up.load(Ordering::Acquire) && Instant::now() < *self.expected_until.lock()
     }
 
-    /// Sends a request, made by the lists in force since that epoch, and waits for its answer, for ever if the peer
-    /// keeps the stream alive without answering: put a timeout around it.
+    /// Sends a request and waits for its reply. `placement_epoch` identifies the preference lists that the request is based on.
+    /// The caller must apply a timeout, because a peer may keep the stream alive without ever replying.
     ///
     /// # Errors
-    /// [`PeerError`], each saying whether the request may have been carried out.
+    /// Fails with a [`PeerError`], whose variant says whether the request may have been executed.
     pub async fn request(self: &Arc<Self>, key: Bytes, placement_epoch: u64, operation: Operation) -> Answer {
         let (reply_tx, reply) = oneshot::channel();
-        // The caller may have given up.
+        // The caller may have stopped waiting.
         self.send(key, placement_epoch, operation, move |answer| drop(reply_tx.send(answer)))?;
         reply.await.unwrap_or(Err(PeerError::Lost))
     }
 
-    /// Sends a request and returns at once. `on_reply` is called with the answer, or when the stream has ended before: no task waits
-    /// for that. It must be quick.
+    /// Sends a request without waiting. `on_reply` is called with the reply, or with an error if the stream closes first, so no
+    /// task has to wait. The callback must be fast.
     ///
     /// # Errors
-    /// [`PeerError`]: the request was not sent, and `on_reply` will not be called.
+    /// Fails with a [`PeerError`] if the request was not sent. `on_reply` is then never called.
     pub fn send(
         self: &Arc<Self>,
         key: Bytes,
@@ -229,7 +233,8 @@ impl Peer {
         let prompt = is_prompt(&operation);
         let request = Request { id: 0, key, placement_epoch, knows_readers: true, operation: Some(operation) };
         let held = self.unanswered_bytes.hold(request_bytes(&request)).ok_or(PeerError::Overloaded)?;
-        // Before anything can end the request, so that none is waited for that has ended.
+        // Count the request before anything can complete it. Otherwise the failure detector could wait for a request that has
+        // already completed.
         self.health.asked(prompt);
         let pending = Pending { prompt, on_reply: Box::new(on_reply), _held: held };
         let id = self.pending.enter(pending, self.requests_max);
@@ -237,14 +242,14 @@ impl Peer {
             return Ok(());
         }
         self.health.given_up(prompt);
-        // If it has ended meanwhile, `on_reply` was told.
+        // If the request is no longer pending, the stream has closed and `on_reply` was already called.
         match id {
             Some(id) if self.pending.take(id).is_none() => Ok(()),
             _ => Err(PeerError::Overloaded),
         }
     }
 
-    /// Hands out an answer.
+    /// Passes a reply to the callback of its request.
     fn answered(&self, reply: Reply) {
         let Some(Pending { prompt, on_reply, _held }) = self.pending.take(reply.id) else { return };
         self.health.answered(prompt);
@@ -252,25 +257,25 @@ impl Peer {
         on_reply(reply.result.ok_or(PeerError::Protocol));
     }
 
-    /// The connection for bulk calls, made when it is first wanted; it reconnects by itself.
+    /// Returns the connection for bulk calls. It is opened on first use, and reconnects automatically.
     ///
     /// # Errors
-    /// When the peer cannot be connected to now.
+    /// Fails if the peer cannot be connected to.
     pub async fn bulk_channel(&self, connector: &net::Connector) -> Result<Channel, net::ChannelError> {
         let connect = || net::channel(connector, &self.address, CONNECT_TIMEOUT);
         self.bulk.get_or_try_init(connect).await.cloned()
     }
 
-    /// Ends the stream for good.
+    /// Closes the stream permanently.
     pub fn close(&self) {
         self.closed.cancel();
     }
 
-    /// Ends all requests, those that wait to be sent too.
+    /// Fails all outstanding requests, including those that are still queued.
     fn fail_all(&self, source: &mut mpsc::Receiver<Request>, error: &PeerError) {
         while source.try_recv().is_ok() {}
         let ended = self.pending.take_all();
-        // First, since the callbacks may send their requests again.
+        // Reset the failure detector first, because the callbacks may resend their requests.
         self.health.forget();
         for Pending { on_reply, .. } in ended {
             on_reply(Err(error.clone()));
@@ -299,7 +304,7 @@ fn request_bytes(request: &Request) -> usize {
     32 + request.key.len() + operation
 }
 
-/// Keeps a stream to the peer until it is closed.
+/// Maintains a stream to the peer, reconnecting as needed, until the peer is closed.
 pub(super) async fn run(peer: Arc<Peer>, peers: Arc<Peers>, mut source: mpsc::Receiver<Request>) {
     peer.closed.run_until_cancelled(keep_stream(&peer, &peers, &mut source)).await;
     peer.fail_all(&mut source, &PeerError::Lost);
@@ -314,7 +319,7 @@ async fn keep_stream(peer: &Arc<Peer>, peers: &Arc<Peers>, source: &mut mpsc::Re
             *peer.expected_until.lock() = Instant::now() + LOST_CONTACT_MAX;
             peer.up.store(false, Ordering::Release);
             peer.leaving.store(false, Ordering::Release);
-            // After an orderly end, whatever is left was never sent.
+            // After a graceful shutdown, any remaining requests were never sent.
             let has_left = matches!(session, Err(SessionError::Left));
             peer.fail_all(source, if has_left { &PeerError::Down } else { &PeerError::Lost });
             pause = RETRY_MIN;
@@ -322,13 +327,13 @@ async fn keep_stream(peer: &Arc<Peer>, peers: &Arc<Peers>, source: &mut mpsc::Re
         if let Err(error) = session {
             tracing::debug!(peer = peer.name, address = peer.address, %error, "cannot connect to peer");
         }
-        // Nodes that have lost each other together do not all try at the same moment.
+        // Add jitter, so that nodes that disconnected together do not all reconnect at the same moment.
         let _ = tokio::time::timeout(pause.mul_f64(rand::random_range(0.5..1.0)), peer.probe.wanted()).await;
         pause = (pause * 2).min(RETRY_MAX);
     }
 }
 
-/// Why a stream ended.
+/// The reason why a stream ended.
 #[derive(Debug, thiserror::Error)]
 enum SessionError {
     #[error("connecting: {0}")]
@@ -351,13 +356,13 @@ enum SessionError {
 struct Stream {
     incoming: FrameReader<ReadHalf<BoxedIo>>,
     frames: FrameWriter<WriteHalf<BoxedIo>>,
-    /// What the peer has said of itself.
+    /// The peer's handshake.
     hello: Hello,
-    /// Told of epochs that the peer has yet to hear of.
+    /// Signals new ring epochs that have not been announced to the peer yet.
     epochs: watch::Receiver<u64>,
 }
 
-/// One stream, from connecting to its end.
+/// Runs one stream, from connecting until it closes.
 async fn session(
     peer: &Arc<Peer>,
     peers: &Arc<Peers>,
@@ -371,7 +376,8 @@ async fn session(
     peer.up.store(true, Ordering::Release);
     tracing::info!(peer = peer.name, "peer is reachable");
     let (ring_wanted, wanted) = mpsc::channel(1);
-    // One task: a request that is to be sent wakes it, and so both learn that an answer is owed.
+    // Run both directions in one task. A queued request wakes the task, so the receiving side also learns that a reply is
+    // outstanding.
     tokio::select! {
         ended = send(peer, peers, source, frames, idle, epochs, wanted) => ended,
         ended = receive(peer, peers, &mut incoming, idle, &ring_wanted) => ended,
@@ -405,7 +411,7 @@ async fn greet(peer: &Peer, peers: &Peers, io: BoxedIo) -> Result<Stream, Sessio
     frames.begin();
     frames.add(&greeting(&peers.ring, peer.incarnation))?;
     frames.flush().await?;
-    // The peer must be who the ring says: a node with another data directory does not have what this one held.
+    // Check the peer's incarnation against the ring. A node with a different data directory does not have the member's data.
     let first = incoming.next().await?.ok_or(SessionError::Ended)?;
     let hello = first.hello.ok_or(SessionError::NoHello)?;
     let incarnation = uuid_from("incarnation", &hello.incarnation).map_err(|_| SessionError::NoHello)?;
@@ -435,7 +441,7 @@ async fn send<W: AsyncWrite + Unpin>(
             request = source.recv() => {
                 let Some(request) = request else { return Err(SessionError::Ended) };
                 taken.push(request);
-                // Other tasks of this thread may have requests to add, and a larger batch costs less for each.
+                // Yield, so that other tasks on this thread can add requests. A larger batch costs less per request.
                 tokio::task::yield_now().await;
                 let mut bytes = 0;
                 while taken.len() < BATCH_REQUESTS_MAX && bytes < BATCH_BYTES_MAX {
@@ -443,17 +449,17 @@ async fn send<W: AsyncWrite + Unpin>(
                     let Ok(request) = source.try_recv() else { break };
                     taken.push(request);
                 }
-                // One that came while the last stream ended may have been given up since.
+                // A request that was queued while the previous stream was closing may already have been failed.
                 peer.pending.retain_waiting(&mut taken);
                 frame.requests = std::mem::take(&mut taken);
             }
-            // Told at once: a peer that is behind asks for the ring.
+            // Announce a new epoch immediately, so that a peer with an older ring requests the new one.
             Ok(()) = epochs.changed() => {}
             () = beats.next(|| peer.health.owes_since().is_some()) => {}
         }
         frame.epoch = frame.epoch.max(peers.ring.epoch());
         frames.add(&frame)?;
-        // What queues up while there is no room goes out as one batch.
+        // Requests that queue up while the socket is full go out as one batch.
         frames.flush().await?;
     }
 }

@@ -1,4 +1,4 @@
-//! The other side of a stream: requests of a peer come in frames and are answered in frames.
+//! The server side of a peer stream: it receives frames of requests, and sends frames of replies.
 
 use super::Peers;
 use super::client::BATCH_BYTES_MAX;
@@ -24,25 +24,25 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use uuid::Uuid;
 
-/// Frames of one peer at once with something that this node has yet to store, or that wait for a newer ring.
+/// Maximum number of frames per peer whose writes are not stored yet, or that wait for a newer ring.
 const FRAMES_AT_ONCE_MAX: usize = 64;
-/// Frames of replies that wait to be written.
+/// Maximum number of reply frames that are queued for writing.
 const REPLY_FRAMES_MAX: usize = 8;
 
-/// Carries out what peers ask of this node.
+/// Executes requests from peers.
 pub trait RequestHandler: Send + Sync + 'static {
-    /// Carries out one request. Everything up to the first wait happens in the order of the frame.
+    /// Executes one request. Up to their first wait, requests run in the order in which they appear in the frame.
     fn handle(self: Arc<Self>, request: Request) -> BoxFuture<'static, Handled>;
 
-    /// The answer to a request whose object was being stored: `answer`, unless that has failed.
+    /// Returns the reply to a write once its commit has finished: `answer` on success, and otherwise an error.
     fn stored(&self, outcome: Result<(), StorageError>, answer: Stored) -> reply::Result;
 }
 
-/// What came of a request.
+/// The result of handling a request.
 pub enum Handled {
-    /// Its answer.
+    /// The reply is ready.
     Done(reply::Result),
-    /// Its object is queued; it is answered so when that is durable.
+    /// The write is queued for commit. This reply is sent once the write is durable.
     Storing(Submitted, Stored),
 }
 
@@ -50,17 +50,17 @@ pub enum Handled {
 pub struct PeerService {
     peers: Arc<Peers>,
     handler: Arc<dyn RequestHandler>,
-    /// The newest stream of each sender, cancelled when it ends; a newer one ends it.
+    /// A token for each sender's newest stream. It is cancelled when the stream closes or a newer one replaces it.
     streams: Mutex<HashMap<Uuid, CancellationToken>>,
 }
 
 impl PeerService {
-    /// The service, without any connection.
+    /// Creates the service, with no connections.
     pub fn new(peers: Arc<Peers>, handler: Arc<dyn RequestHandler>) -> Arc<Self> {
         Arc::new(Self { peers, handler, streams: Mutex::default() })
     }
 
-    /// Serves one peer stream to its end.
+    /// Serves one peer stream until it closes.
     pub(super) async fn exchange(&self, io: BoxedIo) {
         if self.peers.is_leaving() {
             return;
@@ -75,7 +75,8 @@ impl PeerService {
         let (replies, outgoing) = mpsc::channel::<Frame>(REPLY_FRAMES_MAX);
         let _ = replies.try_send(greeting(&self.peers.ring, sender));
         if !meant {
-            // It learns which node is here instead. With us it has a stream of its own, which goes on.
+            // The sender expected another incarnation, and the handshake tells it which node is here. Its separate stream to this
+            // incarnation stays open.
             drop(replies);
             let _ =
                 tokio::time::timeout(SILENCE_MAX, FrameWriter::new(writer).write_all(outgoing, Vec::new)).await;
@@ -92,12 +93,12 @@ impl PeerService {
             replaced: replaced.clone(),
         };
         let _ended = replaced.drop_guard();
-        // Tasks of their own: one is not cut short while it begins what a frame holds.
+        // Use separate tasks, so that they are not cancelled while starting the requests of a frame.
         let (storing, stored) = mpsc::channel(FRAMES_AT_ONCE_MAX);
         let session = Arc::new(session);
         tokio::spawn(session.clone().answer_stored(stored));
         tokio::spawn(session.run(incoming, idle, storing));
-        // The sender must not show, nor go on with, what it reads here and is gone.
+        // Send flush times with the replies, so that the sender neither returns nor builds on flushed data that it reads here.
         let (replica, mut told) = (&self.peers.replica, 0);
         let flushed = || replica.flushed_since(&mut told);
         if let Err(error) = FrameWriter::new(writer).write_all(outgoing, flushed).await {
@@ -105,7 +106,7 @@ impl PeerService {
         }
     }
 
-    /// The incarnation of the sender, and whether this node is meant.
+    /// Validates the handshake. Returns the sender's incarnation, and whether this node is the intended recipient.
     fn check(&self, first: &Frame) -> Result<(Uuid, bool), Status> {
         let hello = first.hello.as_ref().ok_or_else(|| Status::invalid_argument("the first frame is no hello"))?;
         let ring = &self.peers.ring;
@@ -117,8 +118,8 @@ impl PeerService {
         Err(Status::failed_precondition(format!("this node belongs to cluster {ours}, not to {theirs}")))
     }
 
-    /// The sender has begun a new stream: what is left of its stream before is not to be begun any more, since the
-    /// sender does not know of it and counts it as lost.
+    /// Registers a new stream from a sender, and cancels its previous one. Requests left on the old stream must not be started,
+    /// because the sender considers them lost and no longer tracks them.
     fn newest_of(&self, sender: Uuid) -> CancellationToken {
         let replaced = CancellationToken::new();
         let mut streams = self.streams.lock();
@@ -129,7 +130,7 @@ impl PeerService {
         replaced
     }
 
-    /// Returns when the streams that are open now have ended.
+    /// Waits until all currently open streams have closed.
     pub async fn ended(&self) {
         let open: Vec<_> = self.streams.lock().values().cloned().collect();
         for stream in open {
@@ -143,10 +144,10 @@ struct Session {
     peers: Arc<Peers>,
     handler: Arc<dyn RequestHandler>,
     replies: mpsc::Sender<Frame>,
-    /// Newest epoch that the sender has named, and the newest whose ring it was given on this stream.
+    /// The newest epoch that the sender has mentioned, and the newest epoch whose ring was sent to it on this stream.
     newest_heard: AtomicU64,
     newest_given: AtomicU64,
-    /// The sender has begun a newer stream, or this one has ended.
+    /// Cancelled when the sender opens a newer stream, or when this one closes.
     replaced: CancellationToken,
 }
 
@@ -172,7 +173,7 @@ impl Session {
                     session.beat();
                     continue;
                 }
-                // Told at once: the sender of requests is the one that ends the stream.
+                // Announce the shutdown immediately, because it is the sender of requests that closes the stream.
                 () = &mut leaving, if !leaves => {
                     leaves = true;
                     session.beat();
@@ -182,9 +183,9 @@ impl Session {
                     Ok(Some(frame)) => frame,
                     Ok(None) | Err(_) => return,
                 },
-                // The end of the stream tells a peer that nothing arrives from it. If only that direction is cut, it would
-                // else receive heartbeats, consider all well, and wait for answers in vain.
-                // An answer is owed since something was heard.
+                // Closing the stream shows the peer that its messages do not arrive. If only that direction were broken, the peer
+                // would otherwise keep receiving heartbeats, consider the stream healthy, and wait for replies that never come.
+                // `began` suffices as the start time, because a reply is only ever owed for a message that was received.
                 () = idle.too_long(|| owes().then_some(began)) => return,
                 () = session.replaced.cancelled() => return,
             };
@@ -195,14 +196,15 @@ impl Session {
             }
             let permit = tokio::select! {
                 permit = at_once.clone().acquire_owned() => permit,
-                // What is slow, as when the disk is, is alive.
+                // Keep sending heartbeats: a node that is slow, for example because of its disk, is still alive.
                 () = session.beat_on(&mut beats) => return,
             };
             let Ok(permit) = permit else { return };
-            // Only now: while this side did not listen, the other was not silent.
+            // Reset the timeout only now, because time in which this side was not reading must not count against the peer.
             idle.heard();
             let operation = session.peers.replica.begin_operation();
-            // Checked after the operation has begun: waiting for operations then includes this frame, or it is not begun.
+            // Check only after the operation has started. A grace period then either includes this frame, or the frame is never
+            // started.
             if session.replaced.is_cancelled() {
                 return;
             }
@@ -216,14 +218,14 @@ impl Session {
         }
     }
 
-    /// Gives a sign of life.
+    /// Sends a heartbeat.
     fn beat(&self) {
         let ring_wanted = self.begin_to_ask_for_ring();
-        // No room means that replies are under way, which is a sign of life too.
+        // A full channel means that replies are being sent, and they also serve as heartbeats.
         let _ = self.replies.try_send(Frame { ring_wanted, ..self.frame() });
     }
 
-    /// Gives signs of life until the sender has begun a newer stream.
+    /// Sends heartbeats until the sender opens a newer stream.
     async fn beat_on(&self, beats: &mut Beats) {
         loop {
             tokio::select! {
@@ -237,7 +239,7 @@ impl Session {
         Frame { epoch: self.peers.ring.epoch(), leaving: self.peers.is_leaving(), ..Frame::default() }
     }
 
-    /// Takes the sender's ring, or asks for it, if it is newer.
+    /// Installs or requests the sender's ring, if it is newer.
     async fn gossip(&self, frame: &mut Frame) {
         if let Some(ring) = frame.ring.take() {
             self.peers.take_ring(frame.epoch, ring).await;
@@ -257,8 +259,8 @@ impl Session {
         self.peers.begin_to_ask_for_ring(self.newest_heard.load(Relaxed))
     }
 
-    /// Carries out requests by lists that only their sender knows yet, once its ring is here. When it does not come in
-    /// time, they are refused one by one as from an unknown ring.
+    /// Waits for the sender's newer ring, and then executes the requests that depend on it. If the ring does not arrive in time,
+    /// each request is rejected as being based on an unknown ring.
     async fn begin_ahead(
         self: Arc<Self>,
         requests: Vec<Request>,
@@ -270,8 +272,8 @@ impl Session {
         self.begin(requests, &storing, &frame_guard).await;
     }
 
-    /// Begins all requests of a frame, and answers those that need no waiting, in one frame. Others are answered when their objects are
-    /// durable, or when what they wait for has come.
+    /// Starts all requests of a frame, and replies in one frame to those that complete immediately. The others get their replies
+    /// when their writes are durable, or when they have otherwise completed.
     async fn begin(
         self: &Arc<Self>,
         requests: Vec<Request>,
@@ -313,7 +315,7 @@ impl Session {
         }
     }
 
-    /// Answers requests when their objects are durable: all that one flush of the disk has made so in one frame.
+    /// Acknowledges writes when they are durable. All writes that one disk sync has covered share a frame.
     async fn answer_stored(self: Arc<Self>, mut frames: mpsc::Receiver<Storing>) {
         let mut replies = Vec::new();
         loop {
@@ -338,7 +340,7 @@ impl Session {
         }
     }
 
-    /// Answers requests that wait for room or for other nodes, and holds the guard until then.
+    /// Replies to requests that wait for queue capacity or for other nodes, and holds the guard until they complete.
     async fn finish<G: Send>(self: Arc<Self>, waiting: Vec<Waiting>, _guard: G) {
         let handler = &self.handler;
         let answers = waiting.into_iter().map(|(id, handled)| async move {
@@ -368,7 +370,8 @@ impl Session {
         let mut frame = self.frame();
         if replies.iter().any(stale) {
             let newest = with_ring(&self.peers.ring);
-            // The sender cannot ask for it here. Once is enough: what is sent on a stream arrives, or the stream ends.
+            // Attach the ring, because the sender cannot request it on this stream. Once is enough: a frame either arrives or the
+            // stream closes.
             if self.newest_given.fetch_max(newest.epoch, Relaxed) < newest.epoch {
                 frame = newest;
             }
@@ -377,7 +380,7 @@ impl Session {
     }
 }
 
-/// Requests that can be decided about by the ring of this epoch, and those that need a newer one.
+/// Splits requests into those that the ring with this epoch can serve, and those that need a newer ring.
 fn split(requests: Vec<Request>, epoch: u64) -> (Vec<Request>, Vec<Request>) {
     if requests.iter().all(|request| request.placement_epoch <= epoch) {
         return (requests, Vec::new());
@@ -385,29 +388,29 @@ fn split(requests: Vec<Request>, epoch: u64) -> (Vec<Request>, Vec<Request>) {
     requests.into_iter().partition(|request| request.placement_epoch <= epoch)
 }
 
-/// Whether a request holds something that this node is to store. The others may wait for what comes on the same stream, so the stream
-/// is read on meanwhile, as far as its sender goes.
+/// Whether a request contains data that this node must store. Only such requests apply backpressure. The others may be waiting
+/// for later messages on the same stream, so it must still be read, and only the sender limits their number.
 fn stores(request: &Request) -> bool {
     matches!(request.operation, Some(Operation::Store(_) | Operation::Hint(_) | Operation::Ballot(_)))
 }
 
-/// A request that was begun and has yet to end.
+/// A request that has started but not completed.
 type Waiting = (u64, BoxFuture<'static, Handled>);
 
-/// Requests of one frame whose objects become durable, in the order of the commit queue.
+/// The requests of one frame whose writes are being committed, in the order of the commit queue.
 struct Storing {
     durable: Vec<(u64, Submitted, Stored)>,
     _frame_guard: FrameGuard,
 }
 
-/// Held until all that a frame has to store is stored.
+/// Held until all writes of a frame are stored.
 #[derive(Clone)]
 struct FrameGuard {
     _permit: Arc<OwnedSemaphorePermit>,
     answering: Arc<Answering>,
 }
 
-/// Held until all requests of a frame have ended.
+/// Held until all requests of a frame have completed.
 struct Answering {
     _operation: OperationGuard,
     _owed: Arc<()>,

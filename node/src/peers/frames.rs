@@ -1,7 +1,7 @@
-//! Frames on a byte stream: each a length in four bytes, big endian, and a [`Frame`] in protobuf.
+//! Framing on a byte stream. Each frame is a four-byte big-endian length, followed by a [`Frame`] in protobuf.
 //!
-//! A peer stream shares its port with gRPC and is distinguished by its first bytes. HTTP/2 below it would add windows,
-//! streams and another framing of which it uses nothing, and cost more than all the rest of a small message.
+//! A peer stream shares its port with gRPC, and is recognized by its first bytes. It does not use HTTP/2, whose flow control,
+//! streams and framing it does not need, and which would cost more than all other processing of a small message.
 
 use crate::ring_state::{Installed, RingState};
 use annulus_proto::uuid_bytes;
@@ -15,42 +15,43 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::mpsc;
 use uuid::Uuid;
 
-/// What a peer stream begins with. HTTP/2 begins otherwise. The last byte is the version of what follows.
+/// The first bytes of a peer stream, which differ from the HTTP/2 preface. The last byte is the protocol version.
 pub(super) const PREFACE: [u8; 8] = *b"annulus\x02";
 
-/// Largest frame taken from a peer.
+/// Maximum size of a frame from a peer.
 pub const FRAME_BYTES_MAX: usize = 64 << 20;
 const LENGTH_BYTES: usize = 4;
-/// Room for one read, in bytes.
+/// Buffer space for one read, in bytes.
 const READ_BYTES: usize = 64 << 10;
-/// A frame that is longer gets its room as it comes, so that a length alone takes no memory, in bytes.
+/// Maximum number of bytes that are allocated ahead. The buffer for a longer frame grows as its data arrives, so that a length
+/// prefix alone cannot cause a large allocation.
 const ROOM_BYTES_MAX: usize = 1 << 20;
-/// Frames are written together up to this many bytes.
+/// Frames are combined into one write up to this many bytes.
 const WRITE_BYTES_MAX: usize = 1 << 20;
-/// A buffer that has grown beyond this is given back, in bytes.
+/// A buffer that has grown beyond this many bytes is freed.
 const KEEP_BYTES_MAX: usize = 4 << 20;
-/// How long a peer may take nothing of the replies to it. TCP itself gives a vanished host up after many minutes, and what it had asked
-/// for would be under way for as long.
+/// Timeout for writing replies to a peer that does not read them. TCP takes many minutes to detect a vanished host, and the
+/// host's requests would stay in flight for that long.
 const FLUSH_MAX: Duration = Duration::from_secs(30);
 
-/// Why a frame was not read or written. The stream cannot be used any more.
+/// The reason why a frame could not be read or written. The stream is unusable afterwards.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum FrameError {
-    /// The socket's.
+    /// A socket error.
     #[error(transparent)]
     Io(#[from] io::Error),
-    /// It is longer than any frame may be.
+    /// The frame exceeds the maximum size.
     #[error("a frame of {bytes} bytes is too long")]
     Length {
-        /// How long.
+        /// The size of the frame.
         bytes: usize,
     },
-    /// It is no frame.
+    /// The bytes are not a valid frame.
     #[error(transparent)]
     Decode(#[from] prost::DecodeError),
 }
 
-/// First message of each side: its identity, and that of the node it wants.
+/// Returns the handshake, the first message in each direction. It identifies the sender and the intended recipient.
 pub(super) fn greeting(ring: &RingState, meant: Uuid) -> Frame {
     let hello = Hello {
         cluster: uuid_bytes(ring.cluster()),
@@ -70,9 +71,9 @@ pub(super) fn greeting(ring: &RingState, meant: Uuid) -> Frame {
     Frame { epoch: ring.epoch(), hello: Some(hello), ..Frame::default() }
 }
 
-/// A frame with the ring in force, if there is one.
+/// Returns a frame with the current ring, if there is one.
 pub(super) fn with_ring(ring: &RingState) -> Frame {
-    // The epoch of this very document: one that is no news by the epoch of its frame is not looked at.
+    // Use the epoch of this exact document, because the receiver ignores a ring unless its frame has a newer epoch.
     let frame = |installed: Arc<Installed>| Frame {
         epoch: installed.view.epoch(),
         ring: Some(installed.document.clone()),
@@ -81,22 +82,23 @@ pub(super) fn with_ring(ring: &RingState) -> Frame {
     ring.load().map(frame).unwrap_or_default()
 }
 
-/// Reads frames. What they carry are slices of what was read.
+/// Reads frames. Their byte fields are slices of the read buffer.
 pub(super) struct FrameReader<R> {
     io: R,
     read: BytesMut,
 }
 
 impl<R: AsyncRead + Unpin> FrameReader<R> {
-    /// A reader of what comes after the preface.
+    /// Creates a reader for a stream whose preface has been consumed.
     pub(super) fn new(io: R) -> Self {
         Self { io, read: BytesMut::new() }
     }
 
-    /// The next frame; `None`: the other side has ended the stream. Nothing is lost if this is dropped before its end.
+    /// Returns the next frame, or `None` if the peer has closed the stream. Cancel-safe: no data is lost if the future is
+    /// dropped.
     ///
     /// # Errors
-    /// [`FrameError`].
+    /// Fails with a [`FrameError`] if the socket fails or the frame is invalid.
     pub(super) async fn next(&mut self) -> Result<Option<Frame>, FrameError> {
         loop {
             let wanted = match self.read.first_chunk::<LENGTH_BYTES>() {
@@ -135,7 +137,7 @@ pub(super) struct FrameWriter<W> {
 }
 
 impl<W: AsyncWrite + Unpin> FrameWriter<W> {
-    /// A writer on a stream that has seen the preface, or is about to from this side.
+    /// Creates a writer. The preface has either been received, or must be sent with `begin`.
     pub(super) fn new(io: W) -> Self {
         Self { io, buffer: BytesMut::new() }
     }
@@ -145,10 +147,10 @@ impl<W: AsyncWrite + Unpin> FrameWriter<W> {
         self.buffer.extend_from_slice(&PREFACE);
     }
 
-    /// Adds a frame to what is to be written.
+    /// Appends a frame to the write buffer.
     ///
     /// # Errors
-    /// When it is too long; the stream is of no use then.
+    /// Fails if the frame is too long. The stream is unusable afterwards.
     pub(super) fn add(&mut self, frame: &Frame) -> Result<(), FrameError> {
         let bytes = frame.encoded_len();
         let length = u32::try_from(bytes).ok().filter(|_| bytes <= FRAME_BYTES_MAX);
@@ -158,10 +160,10 @@ impl<W: AsyncWrite + Unpin> FrameWriter<W> {
         Ok(())
     }
 
-    /// Writes what was added. If this is dropped before its end, the rest is written next time.
+    /// Writes the buffered frames. Cancel-safe: if the future is dropped, the next call writes the rest.
     ///
     /// # Errors
-    /// The socket's.
+    /// Fails if the socket fails.
     pub(super) async fn flush(&mut self) -> Result<(), FrameError> {
         self.io.write_all_buf(&mut self.buffer).await?;
         self.io.flush().await?;
@@ -171,8 +173,8 @@ impl<W: AsyncWrite + Unpin> FrameWriter<W> {
         Ok(())
     }
 
-    /// Adds a frame of replies: if it is too long, in parts. A reply that is too long by itself becomes a failure, so that
-    /// others of the stream do not end with it.
+    /// Appends a frame of replies, and splits it if it is too long. A single reply that is too long is replaced by a failure, so
+    /// that it does not close the stream and fail the other requests.
     fn add_replies(&mut self, mut frame: Frame) -> Result<(), FrameError> {
         let added = self.add(&frame);
         let Err(FrameError::Length { bytes }) = added else { return added };
@@ -189,11 +191,11 @@ impl<W: AsyncWrite + Unpin> FrameWriter<W> {
         self.add(&frame)
     }
 
-    /// Writes frames of replies as they come, those that have queued up together, until no more can come. `flushed`: what each has to say of
-    /// databases that were.
+    /// Writes reply frames until the channel closes, combining those that have queued up. `flushed` returns the database flush
+    /// times to send with each frame.
     ///
     /// # Errors
-    /// [`FrameError`].
+    /// Fails with a [`FrameError`] if a frame cannot be written.
     pub(super) async fn write_all(
         mut self,
         mut frames: mpsc::Receiver<Frame>,
@@ -224,7 +226,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn frames_arrive_in_order_through_a_narrow_pipe_and_so_does_the_end() {
+    async fn frames_and_eof_arrive_in_order_through_a_small_pipe() {
         let sizes = [0, 1, 100, READ_BYTES, 3 * READ_BYTES + 1, 5, ROOM_BYTES_MAX * 2, 0];
         let (near, far) = tokio::io::duplex(1000);
         let (sender, frames) = mpsc::channel(2);
@@ -244,7 +246,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn replies_that_are_too_long_do_not_end_the_stream() {
+    async fn oversized_replies_do_not_close_the_stream() {
         let large = |id| frame(id, FRAME_BYTES_MAX / 3).replies.remove(0);
         let together = Frame { replies: (1..=4).map(large).collect(), ..Frame::default() };
         let (near, far) = tokio::io::duplex(1 << 20);
@@ -264,7 +266,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_too_long_cut_off_or_no_frame_is_an_error() {
+    async fn oversized_truncated_or_malformed_frames_are_errors() {
         let read = async |bytes: &[u8]| FrameReader::new(bytes).next().await;
         let too_long = u32::try_from(FRAME_BYTES_MAX + 1).unwrap().to_be_bytes();
         assert!(matches!(read(&too_long).await, Err(FrameError::Length { .. })));
@@ -276,7 +278,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn whoever_takes_nothing_is_given_up() {
+    async fn write_times_out_if_the_peer_does_not_read() {
         let (near, _far) = tokio::io::duplex(100);
         let (frames, outgoing) = mpsc::channel(1);
         frames.send(frame(1, 1000)).await.unwrap();

@@ -1,4 +1,4 @@
-//! Bytes from anyone on a peer stream.
+//! Fuzz tests for untrusted bytes on a peer stream.
 
 use super::frames::{FrameError, FrameReader, FrameWriter};
 use annulus_fuzz::{Noise, damaged, fuzz, within};
@@ -12,7 +12,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, ReadBuf};
 
-/// A stream that comes in reads of these lengths, then whole.
+/// A stream whose reads return these lengths, and then all remaining bytes.
 struct Pieces<'a> {
     bytes: &'a [u8],
     lengths: Vec<usize>,
@@ -160,9 +160,9 @@ fn written(frames: &[Frame]) -> Vec<u8> {
     io
 }
 
-/// Every frame of a stream and how it ended, in a bounded room.
+/// Reads all frames of a stream within a memory limit, and returns them with the way in which the stream ended.
 fn read(bytes: &[u8], lengths: Vec<usize>) -> (Vec<Frame>, Result<(), String>) {
-    // Room for reading is made by the mebibyte at most; an empty message takes two bytes and becomes a struct.
+    // The read buffer grows by at most 1 MiB at a time. An empty message takes two bytes, but decodes to a whole struct.
     let room = (3 << 20) + 300 * bytes.len();
     within(room, || {
         let mut reader = FrameReader::new(Pieces { bytes, lengths });
@@ -186,7 +186,7 @@ fn name(error: &FrameError) -> &'static str {
 }
 
 #[test]
-fn any_stream_of_frames_is_read_alike_however_it_comes_and_in_bounded_room() {
+fn any_stream_decodes_identically_for_all_read_sizes_in_bounded_memory() {
     fuzz("frames", |noise| {
         let frames: Vec<Frame> = (0..1 + noise.below(3)).map(|_| frame(noise)).collect();
         let good = written(&frames);
@@ -194,7 +194,7 @@ fn any_stream_of_frames_is_read_alike_however_it_comes_and_in_bounded_room() {
         let other = written(&[frame(noise)]);
         let mut bytes = damaged(noise, &good, &other);
         if noise.one_in(4) {
-            // A length that promises much.
+            // Corrupt the length prefix, which may then be very large.
             let length = (noise.number() as u32).to_be_bytes();
             drop(bytes.splice(..4.min(bytes.len()), length));
         }

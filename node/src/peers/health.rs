@@ -1,8 +1,8 @@
-//! What this node knows of a peer's health: the detector, driven by the clock, and the timeout of a stream on which nothing is
-//! heard.
+//! Peer health: drives the failure detector with the clock, and times out silent streams.
 //!
-//! While an answer is owed on a stream, both ends give signs of life often, and silence is noticed soon. Otherwise they hardly do:
-//! what an idle stream costs, each node would pay for each other. Older nodes know only the former.
+//! While a reply is outstanding on a stream, both ends send frequent heartbeats, so that a failure is detected quickly. On an
+//! idle stream heartbeats are rare, because every node pays that cost for every other node. Older releases always send frequent
+//! heartbeats.
 
 use dynamo::detector::{Detector, Silence};
 use parking_lot::Mutex;
@@ -12,34 +12,34 @@ use std::task::{Poll, ready};
 use std::time::Duration;
 use tokio::time::{Instant, Sleep, sleep_until};
 
-/// Time between two signs of life on a stream while an answer is owed.
+/// Heartbeat interval while a reply is outstanding.
 pub(super) const HEARTBEAT: Duration = Duration::from_millis(250);
-/// The same while none is.
+/// Heartbeat interval on an idle stream.
 const IDLE_HEARTBEAT: Duration = Duration::from_secs(4);
-/// A peer that is silent for three heartbeats is routed around.
+/// A peer that is silent for three heartbeats is suspected, and requests are routed around it.
 pub(super) const SUSPECTED_AFTER: Duration = Duration::from_millis(750);
-/// A stream without any message for this long is closed: four heartbeats.
+/// A stream with no message for this long (four heartbeats) is closed.
 pub(super) const SILENCE_MAX: Duration = Duration::from_millis(1000);
 const IDLE_SILENCE_MAX: Duration = Duration::from_secs(16);
-/// A peer that answers no request for this long is avoided: longer than the sync of a busy disk.
+/// A peer that replies to no request for this long is avoided. This is longer than a sync on a busy disk.
 const STALL_MAX: Duration = Duration::from_millis(2000);
 
-/// What both ends of a stream do while no answer is owed on it.
+/// The heartbeat mode of both ends of a stream while no reply is outstanding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Idle {
-    /// They give signs of life as often as ever.
+    /// Heartbeats continue at the normal rate.
     Beating,
-    /// They are nearly silent.
+    /// Heartbeats are rare.
     Quiet,
 }
 
 impl Idle {
-    /// With a peer whose hello says whether it knows quiet streams.
+    /// Returns the mode to use with a peer. `quiet` is true if its handshake says that it supports quiet streams.
     pub(super) fn with(quiet: bool) -> Self {
         if quiet { Self::Quiet } else { Self::Beating }
     }
 
-    /// Time between two signs of life.
+    /// Returns the heartbeat interval for an idle stream.
     pub(super) fn heartbeat(self) -> Duration {
         if self == Self::Quiet { IDLE_HEARTBEAT } else { HEARTBEAT }
     }
@@ -49,7 +49,7 @@ impl Idle {
     }
 }
 
-/// Of one peer, by this node alone.
+/// This node's view of one peer's health.
 #[derive(Debug)]
 pub struct PeerHealth {
     began: Instant,
@@ -61,49 +61,49 @@ impl PeerHealth {
         Self { began: Instant::now(), state: Mutex::new((Detector::new(Duration::ZERO), Idle::Beating)) }
     }
 
-    /// A stream has ended: what was on it says nothing of the next.
+    /// Resets the detector after a stream has closed, because its state says nothing about the next stream.
     pub(super) fn forget(&self) {
         self.state.lock().0 = Detector::new(self.began.elapsed());
     }
 
-    /// A stream has begun. Requests may have waited for it.
+    /// Records that a stream has opened. Requests may already be waiting for it.
     pub(super) fn begin(&self, idle: Idle) {
         self.state.lock().1 = idle;
         self.heard();
     }
 
-    /// It gave a sign of life.
+    /// Records that a message has arrived from the peer.
     pub(super) fn heard(&self) {
         self.state.lock().0.heard(self.began.elapsed());
     }
 
-    /// It is sent a request; `prompt`: one that it should answer soon. Sooner or later follows [`PeerHealth::answered`] or
-    /// [`PeerHealth::given_up`], or the stream ends.
+    /// Records that a request is being sent. `prompt` is true if the peer should reply quickly. It must be followed by
+    /// [`PeerHealth::answered`] or [`PeerHealth::given_up`], unless the stream closes.
     pub(super) fn asked(&self, prompt: bool) {
         self.state.lock().0.asked(prompt, self.began.elapsed());
     }
 
-    /// It answered a request.
+    /// Records a reply.
     pub(super) fn answered(&self, prompt: bool) {
         self.state.lock().0.answered(prompt, self.began.elapsed());
     }
 
-    /// The request could not be sent.
+    /// Records that a request could not be sent.
     pub(super) fn given_up(&self, prompt: bool) {
         self.state.lock().0.given_up(prompt);
     }
 
-    /// Since when it has owed some answer; `None`: it owes none.
+    /// Returns the time since which replies have been outstanding, or `None` if none is.
     pub(super) fn owes_since(&self) -> Option<Instant> {
         self.state.lock().0.owes_since().map(|since| self.began + since)
     }
 
-    /// Whether it has given a sign of life within this time.
+    /// Whether a message has arrived from the peer within this time.
     pub(crate) fn was_heard_within(&self, time: Duration) -> bool {
         self.state.lock().0.silent_for(self.began.elapsed()) < time
     }
 
-    /// Whether it is not suspected now.
+    /// Whether the peer is currently not suspected.
     pub(super) fn is_alive(&self) -> bool {
         let (now, (detector, idle)) = (self.began.elapsed(), *self.state.lock());
         let silent = match idle {
@@ -113,18 +113,18 @@ impl PeerHealth {
         silent < SUSPECTED_AFTER && detector.stalled_for(now) < STALL_MAX
     }
 
-    /// For how long it has answered no request, though some wait.
+    /// Returns how long the peer has gone without replying while requests are waiting.
     #[must_use]
     pub fn stalled_for(&self) -> Duration {
         self.state.lock().0.stalled_for(self.began.elapsed())
     }
 }
 
-/// Ends a stream that was silent for too long.
+/// Detects that a stream has been silent for too long.
 pub(super) struct IdleTimeout {
     began: Instant,
     silence: Silence,
-    /// One timer for all messages: they do not move it, it is set again when it has expired.
+    /// A single timer for all messages. Messages do not reset it; it is rearmed when it fires.
     timer: Pin<Box<Sleep>>,
 }
 
@@ -135,13 +135,15 @@ impl IdleTimeout {
         Self { began, silence, timer: Box::pin(sleep_until(began + idle.silence_max())) }
     }
 
-    /// A sign of life.
+    /// Records that a message has arrived.
     pub(super) fn heard(&mut self) {
         self.silence.heard(self.began.elapsed());
     }
 
-    /// Resolves when the stream was silent for too long. `owes_since` tells since when an answer has been owed. It is asked whenever
-    /// the task is woken, so whatever changes it has to wake the task. May be dropped and called again.
+    /// Completes when the stream has been silent for too long. Cancel-safe.
+    ///
+    /// `owes_since` returns the time since which a reply has been outstanding. It is called whenever the task wakes, so any code
+    /// that changes its result must wake the task.
     pub(super) async fn too_long(&mut self, owes_since: impl Fn() -> Option<Instant>) {
         poll_fn(|cx| {
             loop {
@@ -168,7 +170,7 @@ mod tests {
     use tokio::time::{sleep, timeout};
 
     #[tokio::test(start_paused = true)]
-    async fn a_quiet_peer_is_suspected_once_it_owes_an_answer() {
+    async fn quiet_peer_is_suspected_only_while_a_reply_is_outstanding() {
         let (quiet, beating) = (PeerHealth::new(), PeerHealth::new());
         quiet.begin(Idle::Quiet);
         beating.begin(Idle::Beating);
@@ -185,7 +187,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_stream_may_be_silent_for_longer_while_nothing_is_owed_on_it() {
+    async fn idle_stream_has_a_longer_timeout() {
         let (began, owes) = (Instant::now(), Cell::new(None));
         let mut idle = IdleTimeout::new(Idle::Quiet);
         assert!(timeout(Duration::from_secs(9), idle.too_long(|| owes.get())).await.is_err());

@@ -1,4 +1,4 @@
-//! The peer port: streams of frames and gRPC come to the same one, and their first bytes tell which is which.
+//! The peer port, which serves both peer streams and gRPC. The first bytes of a connection identify its protocol.
 
 use super::exchange::PeerService;
 use super::frames::PREFACE;
@@ -14,12 +14,12 @@ use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 
-/// How long a connection may take to say what it is.
+/// How long a connection may take to send its first bytes.
 const PREFACE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Most connections of the peer port at once; there is one from each member, and those for bulk and control.
+/// Maximum number of concurrent connections on the peer port: one stream from each member, plus bulk and control connections.
 const CONNECTIONS_MAX: usize = 4096;
 
-/// Serves the peer streams among these connections until `stop`, and hands the others out for gRPC.
+/// Serves the peer streams among the incoming connections until `stop` is cancelled, and returns the other connections for gRPC.
 #[must_use]
 pub fn split_protocols(mut incoming: Incoming, service: Arc<PeerService>, stop: CancellationToken) -> Incoming {
     let (grpc, handed_out) = mpsc::channel(1);

@@ -1,4 +1,4 @@
-//! Speaking with the other members: one long-lived stream to each, requests in batches out, replies in batches back.
+//! Communication with the other members: one long-lived stream to each, which carries batches of requests and batches of replies.
 
 mod client;
 mod exchange;
@@ -39,7 +39,7 @@ use tonic::transport::Channel;
 use tonic::{Response, Status};
 use uuid::Uuid;
 
-/// How long a node that is behind waits for the ring of one peer before it asks another.
+/// How long a node with an old ring waits for one peer to send the new ring, before it asks another.
 const RING_ANSWER_MAX: Duration = Duration::from_millis(500);
 
 /// The peers of this node, by incarnation.
@@ -50,28 +50,28 @@ pub struct Peers {
     connector: Connector,
     limits: Arc<Limits>,
     ticker: Ticker,
-    /// Bytes of requests that peers have yet to answer, all together.
+    /// Total size of the outstanding requests to all peers.
     unanswered_bytes: Arc<AtomicUsize>,
-    /// When a peer was last asked for its ring, and the epoch that this node had then.
+    /// When a peer was last asked for its ring, and this node's epoch at that time.
     ring_asked: Mutex<Option<(Instant, u64)>>,
-    /// Cancelled when this node is about to stop.
+    /// Cancelled when this node starts to shut down.
     leaving: CancellationToken,
     shutdown: CancellationToken,
 }
 
-/// Why a bulk call to a member brought nothing.
+/// The reason why a bulk call to a member failed.
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
-    /// The ring in force has no such member besides this node.
+    /// The current ring has no such member, or the member is this node.
     #[error("member {0} is not a peer of this node")]
     Unknown(MemberIndex),
-    /// It cannot be connected to.
+    /// The connection could not be opened.
     #[error(transparent)]
     Channel(#[from] ChannelError),
-    /// It refused, or the call failed.
+    /// The member rejected the call, or the call failed.
     #[error("{0}")]
     Status(#[from] Status),
-    /// It took too long.
+    /// The call timed out.
     #[error("no answer within {0:?}")]
     TimedOut(Duration),
 }
@@ -88,15 +88,15 @@ impl From<ReplicaError> for Status {
     }
 }
 
-/// What a peer is told when stored data could not be read.
+/// Returns the status to send to a peer when stored data could not be read.
 pub fn unreadable(error: EngineError) -> Status {
     Status::internal(error.to_string())
 }
 
-/// Waits so long for the answer to a bulk call.
+/// Waits for the reply to a bulk call, with a timeout.
 ///
 /// # Errors
-/// [`CallError`].
+/// Fails with a [`CallError`] if the call fails or times out.
 pub async fn call<T>(
     timeout: Duration,
     answer: impl Future<Output = Result<Response<T>, Status>>,
@@ -106,7 +106,7 @@ pub async fn call<T>(
 }
 
 impl Peers {
-    /// No peers yet; [`Peers::follow_ring`] finds them.
+    /// Creates an empty set of peers. [`Peers::follow_ring`] populates it.
     #[must_use]
     pub fn new(
         ring: Arc<RingState>,
@@ -130,7 +130,7 @@ impl Peers {
         })
     }
 
-    /// Keeps one stream to each other member of the ring in force, until shutdown.
+    /// Maintains one stream to each other member of the current ring, until shutdown.
     pub async fn follow_ring(self: Arc<Self>) {
         let mut epochs = self.ring.watch();
         loop {
@@ -142,18 +142,17 @@ impl Peers {
         }
     }
 
-    /// Has the other nodes send this one no more requests. Those that are under way are answered.
+    /// Tells the other nodes to stop sending requests to this one. In-flight requests still get their replies.
     pub fn leave(&self) {
         self.leaving.cancel();
     }
 
-    /// Whether this node is about to stop.
-    /// Whether this node is about to stop, so that peers send it no more requests.
+    /// Whether this node is shutting down, so that peers send it no more requests.
     pub(crate) fn is_leaving(&self) -> bool {
         self.leaving.is_cancelled()
     }
 
-    /// The peer with this index in the ring in force.
+    /// Returns the peer with this index in the current ring.
     #[must_use]
     pub fn by_index(&self, index: MemberIndex) -> Option<Arc<Peer>> {
         let incarnation = self.ring.look(|installed| Some(installed.view.member(index)?.incarnation))??;
@@ -172,20 +171,20 @@ impl Peers {
         self.peers.read().values().find(|peer| peer.node_id() == id).cloned()
     }
 
-    /// A connection to a member for bulk calls, and its incarnation.
+    /// Returns a connection to a member for bulk calls, and the member's incarnation.
     ///
     /// # Errors
-    /// When it is no peer of this node, or cannot be connected to now.
+    /// Fails if the member is not a peer of this node, or cannot be connected to.
     pub async fn bulk_channel(&self, index: MemberIndex) -> Result<(Channel, Uuid), CallError> {
         let peer = self.by_index(index).ok_or(CallError::Unknown(index))?;
         let channel = peer.bulk_channel(&self.connector).await?;
         Ok((channel, peer.incarnation()))
     }
 
-    /// The same for calls that only nodes make of each other.
+    /// Returns a gRPC client for a member's node-to-node service, and the member's incarnation.
     ///
     /// # Errors
-    /// Those of [`bulk_channel`](Self::bulk_channel).
+    /// Fails in the same cases as [`bulk_channel`](Self::bulk_channel).
     pub async fn client(&self, index: MemberIndex) -> Result<(PeerClient<Channel>, Uuid), CallError> {
         let (channel, incarnation) = self.bulk_channel(index).await?;
         let client = PeerClient::new(channel)
@@ -200,25 +199,25 @@ impl Peers {
         self.peers.read().values().cloned().collect()
     }
 
-    /// Peers that cannot be reached now. Those of which nothing was heard of late, since nothing was asked of them, are asked.
+    /// Returns the peers that are unreachable now. Idle peers that have not been heard from recently are pinged.
     pub async fn unreachable(&self) -> Vec<Arc<Peer>> {
         let asked = self.all().into_iter().map(|peer| async { (!peer.answers().await).then_some(peer) });
         futures::future::join_all(asked).await.into_iter().flatten().collect()
     }
 
-    /// Hands over a ring document: installs it if it is newer.
+    /// Installs a ring document if it is newer than the current one.
     pub async fn offer_ring(&self, ring: SignedRing) {
         if let Err(error) = self.ring.install(ring, || self.replica.fence_writers()).await {
             tracing::warn!(%error, "cannot install a ring received from a peer");
         }
     }
 
-    /// Takes note of databases that were flushed.
+    /// Records the database flush times that a peer has reported.
     async fn learn_of_flushes(&self, until: &[u64]) {
         if until.is_empty() {
             return;
         }
-        // The replies on this stream do not wait for the disk. Whatever is written because of them is queued behind the flush.
+        // Do not make the replies on this stream wait for the disk. Any write that they cause is queued behind the flush.
         let stored = self.replica.begin_flush(until).await;
         tokio::spawn(async move {
             if let Err(error) = stored.await {
@@ -227,15 +226,15 @@ impl Peers {
         });
     }
 
-    /// Takes the ring that came with a frame of this epoch. One that is not newer is not looked at.
+    /// Installs the ring from a frame with this epoch. It is ignored unless the epoch is newer.
     async fn take_ring(&self, epoch: u64, ring: SignedRing) {
         if epoch > self.ring.epoch() {
             self.offer_ring(ring).await;
         }
     }
 
-    /// Whether a peer that has a ring of this epoch is to be asked for it now. All peers of a node that is behind tell it so at
-    /// about the same time; it asks one after the other.
+    /// Whether to request the ring now from a peer that has this epoch. A node with an old ring hears of the new epoch from all
+    /// peers at about the same time, and asks only one of them at a time.
     fn begin_to_ask_for_ring(&self, theirs: u64) -> bool {
         let ours = self.ring.epoch();
         if theirs <= ours {
@@ -261,7 +260,7 @@ impl Peers {
             }
             stays
         });
-        // From the one behind this node on, so that not all begin with the same.
+        // Start with the member after this node, so that not all nodes connect to the same member first.
         let own = members.iter().position(|member| member.incarnation == self.ring.incarnation()).unwrap_or(0);
         let others = members.iter().cycle().skip(own).take(members.len());
         for member in others.filter(|member| member.incarnation != self.ring.incarnation()) {

@@ -1,7 +1,8 @@
-//! Whether a peer that does not answer is really down, so that a fallback may stand in for it.
+//! Confirms that an unresponsive peer is really down, so that a fallback may substitute for it.
 //!
-//! Silence alone does not show that. A node that was paused or cut off finds all its peers silent, and may reach a fallback again before
-//! it reaches the replicas. So a peer counts as down only if it fails a fresh probe while this node is running and reaches other peers.
+//! Silence alone does not prove an outage. A node that was paused or partitioned finds all its peers silent, and may reconnect to
+//! a fallback before it reconnects to the replicas. A peer therefore counts as down only if it fails a fresh probe while this
+//! node is running and can reach other peers.
 
 use super::Peers;
 use super::client::Peer;
@@ -13,34 +14,35 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
-/// How many other peers are asked for a sign of life. One answer is enough.
+/// Maximum number of other peers that are pinged. One reply is enough.
 const WITNESSES_MAX: usize = 4;
-/// Pause between two looks at a peer that is being probed.
+/// Interval between checks of a peer that is being probed.
 const LOOK_PAUSE: Duration = Duration::from_millis(20);
-/// A probe that took longer says nothing: this node was not running for a part of it.
+/// A probe that takes longer than this is inconclusive, because this node was paused for part of it.
 const PROBE_MAX: Duration = Duration::from_millis(1500);
 
-/// The result of a probe. The later variants decide the result for several peers.
+/// The result of a probe. When the results for several peers are combined, later variants take precedence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Outage {
     /// The peer is down, or on the other side of a network partition.
     Confirmed,
-    /// This node reaches no other peer either.
+    /// This node cannot reach any other peer either.
     Isolated,
-    /// The peer answers, or may do so in a moment.
+    /// The peer responds, or may be about to.
     Unconfirmed,
 }
 
-/// The state of probing one peer. A probe uses the peer's regular stream: a second one would replace it at the peer.
+/// The probe state of one peer. A probe uses the peer's regular stream, because the peer would close that stream if a second one
+/// were opened.
 #[derive(Default)]
 pub(super) struct Probe {
-    /// Whether a probe has found the peer down, and it has not answered since.
+    /// Whether a probe has found the peer down, and it has not responded since.
     is_confirmed: AtomicBool,
     /// When the last probe ended, and its result. Locked during a probe.
     last: tokio::sync::Mutex<Option<(Instant, Outage)>>,
-    /// Asks for a new attempt to connect. The current one may have begun while this node was cut off.
+    /// Requests a new connection attempt. The current one may have started while this node was partitioned.
     reconnect: Notify,
-    /// When the last attempt that failed began.
+    /// The start time of the last failed connection attempt.
     failed_attempt: parking_lot::Mutex<Option<Instant>>,
 }
 
@@ -49,12 +51,12 @@ impl Probe {
         self.is_confirmed.store(false, Relaxed);
     }
 
-    /// Resolves when a probe asks for a new attempt to connect.
+    /// Completes when a probe requests a new connection attempt.
     pub(super) async fn wanted(&self) {
         self.reconnect.notified().await;
     }
 
-    /// Makes an attempt to connect, and begins it again whenever a probe asks for that.
+    /// Runs a connection attempt, and restarts it whenever a probe requests a new one.
     pub(super) async fn watch<T, E, F: Future<Output = Result<T, E>>>(
         &self,
         connect: impl Fn() -> F,
@@ -71,7 +73,7 @@ impl Probe {
 }
 
 impl Peers {
-    /// Probes a peer that is not up, which takes up to a second. A confirmed outage is remembered until the peer answers again.
+    /// Probes a peer that is not up, which takes up to a second. A confirmed outage is cached until the peer responds again.
     pub async fn outage(&self, peer: &Arc<Peer>) -> Outage {
         if peer.is_up() {
             return Outage::Unconfirmed;
@@ -93,7 +95,7 @@ impl Peers {
         outage
     }
 
-    /// The same for several peers at once: confirmed only if it is for all of them.
+    /// Probes several peers concurrently. The outage is confirmed only if it is confirmed for all of them.
     pub async fn outage_of_all(&self, peers: &[Arc<Peer>]) -> Outage {
         if peers.iter().any(|peer| peer.is_up()) {
             return Outage::Unconfirmed;
@@ -126,7 +128,7 @@ impl Peers {
     }
 }
 
-/// Whether a peer is up before an attempt to connect fails that began after this time.
+/// Waits until the peer is up, and returns true. Returns false as soon as a connection attempt that started after `since` fails.
 async fn responds(peer: &Peer, since: Instant) -> bool {
     let mut has_asked = false;
     while !peer.is_up() {

@@ -1,4 +1,4 @@
-//! Requests sent to a peer and not yet answered.
+//! Outstanding requests to a peer.
 
 use super::PeerError;
 use annulus_proto::v1::{Request, reply, request::Operation};
@@ -8,10 +8,10 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
-/// What a peer answered, or why it did not.
+/// A peer's reply, or the reason why there is none.
 pub type Answer = Result<reply::Result, PeerError>;
 
-/// Whether an answer comes soon unless something is wrong with the peer. Others wait for third parties.
+/// Whether a healthy peer replies quickly to this operation. The other operations wait for further nodes.
 pub(super) fn is_prompt(operation: &Operation) -> bool {
     !matches!(
         operation,
@@ -24,36 +24,37 @@ pub(super) fn is_prompt(operation: &Operation) -> bool {
     )
 }
 
-/// A request that waits for its answer.
+/// A request that waits for its reply.
 pub(super) struct Pending {
     pub(super) prompt: bool,
-    /// Called once, with the answer or with the end of the stream.
+    /// Called once, with the reply or with an error when the stream closes.
     pub(super) on_reply: Box<dyn FnOnce(Answer) + Send>,
     pub(super) _held: HeldBytes,
 }
 
-/// Bytes of the requests that a peer has yet to answer. The sender keeps each until then, and so may the peer.
+/// Tracks the size of the outstanding requests to one peer. The sender keeps each request in memory until its reply arrives, and
+/// the peer may too.
 pub(super) struct UnansweredBytes {
     own: AtomicUsize,
-    /// Those of all peers.
+    /// The total for all peers.
     all: Arc<AtomicUsize>,
     bytes_max: usize,
 }
 
-/// Bytes of one request; given back when dropped.
+/// The reserved bytes of one request, which are released on drop.
 pub(super) struct HeldBytes {
     of: Arc<UnansweredBytes>,
     bytes: usize,
 }
 
 impl UnansweredBytes {
-    /// Of a peer that owes no answer. `bytes_max`: for all peers together.
+    /// Creates the counter for a peer with no outstanding requests. `bytes_max` is the limit for all peers together.
     pub(super) fn new(all: Arc<AtomicUsize>, bytes_max: usize) -> Arc<Self> {
         Arc::new(Self { own: AtomicUsize::new(0), all, bytes_max })
     }
 
-    /// Counts a request; `None`: it is too much. A peer may hold as much as it leaves free, so that one which is slow does not
-    /// take the room of the others. One that owes nothing is sent any request, however large.
+    /// Reserves the bytes of a request, or returns `None` if they exceed the limit. A peer may use only as many bytes as remain
+    /// free, so that a slow peer cannot starve the others. A peer with no outstanding requests may be sent a request of any size.
     pub(super) fn hold(self: &Arc<Self>, bytes: usize) -> Option<HeldBytes> {
         let own = self.own.load(Relaxed);
         let free = self.bytes_max.saturating_sub(self.all.load(Relaxed));
@@ -73,7 +74,7 @@ impl Drop for HeldBytes {
     }
 }
 
-/// Unanswered requests by their id.
+/// Outstanding requests, by ID.
 #[derive(Default)]
 pub(super) struct PendingRequests {
     inner: Mutex<Inner>,
@@ -86,7 +87,7 @@ struct Inner {
 }
 
 impl PendingRequests {
-    /// Gives a request its number; `None` if there are `requests_max` already.
+    /// Registers a request and returns its ID, or `None` if `requests_max` requests are already outstanding.
     pub(super) fn enter(&self, pending: Pending, requests_max: usize) -> Option<u64> {
         let mut inner = self.inner.lock();
         if inner.waiting.len() >= requests_max {
@@ -98,23 +99,23 @@ impl PendingRequests {
         Some(id)
     }
 
-    /// Takes out a request that was answered, or was not sent. `None`: there is none with this number.
+    /// Removes a request that has its reply or could not be sent. Returns `None` if there is no request with this ID.
     pub(super) fn take(&self, id: u64) -> Option<Pending> {
         self.inner.lock().waiting.remove(&id)
     }
 
-    /// Drops those requests that have ended.
+    /// Removes from `requests` those that are no longer pending.
     pub(super) fn retain_waiting(&self, requests: &mut Vec<Request>) {
         let inner = self.inner.lock();
         requests.retain(|request| inner.waiting.contains_key(&request.id));
     }
 
-    /// Takes out every request: none of them will be answered.
+    /// Removes and returns all requests, when none of them can get a reply any more.
     pub(super) fn take_all(&self) -> impl Iterator<Item = Pending> + use<> {
         std::mem::take(&mut self.inner.lock().waiting).into_values()
     }
 
-    /// How many are unanswered.
+    /// Returns the number of outstanding requests.
     pub(super) fn len(&self) -> usize {
         self.inner.lock().waiting.len()
     }
@@ -125,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_peer_that_does_not_answer_leaves_room_for_the_others() {
+    fn slow_peer_leaves_queue_capacity_for_other_peers() {
         let all = Arc::default();
         let [slow, quick, idle] = [(); 3].map(|()| UnansweredBytes::new(Arc::clone(&all), 1000));
         let held: Vec<_> = std::iter::from_fn(|| slow.hold(100)).collect();
