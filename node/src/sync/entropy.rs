@@ -1,9 +1,11 @@
-//! Anti-entropy (Dynamo §4.7): a holder pulls what other holders of its partitions have besides, all the time.
+//! Anti-entropy (Dynamo §4.7): each replica continuously pulls the data that it lacks from the other replicas of its partitions.
 //!
-//! Two that were equal are still, unless one of them has changed. That one compares itself with the other, which costs one
-//! number, and the other learns by that of the difference. So equal holders of which none changes leave each other alone.
+//! Two replicas that were equal stay equal until one of them changes. The changed one then compares itself with the other, which
+//! costs one checksum, and the comparison also tells the other about the difference. Equal replicas that do not change therefore
+//! skip their comparisons.
 //!
-//! A node that was away begins as soon as it is back. Others leave it alone meanwhile: what it has is old.
+//! A node that was down starts to pull as soon as it returns. Other nodes do not pull from it while it catches up, because its
+//! data is old.
 
 use super::pull::{PullError, Pulled, Puller};
 use super::span::{Span, sum_of_all};
@@ -17,67 +19,68 @@ use std::time::Duration;
 use tokio::time::Instant;
 use uuid::Uuid;
 
-/// Longest pause between two rounds when what differs is only what is being written.
+/// Maximum interval between rounds while replicas differ only by in-flight writes.
 const PAUSE_MAX: Duration = Duration::from_secs(16);
-/// After this time equal holders are compared all the same.
+/// After this time, replicas that were equal are compared again even if neither has changed.
 const TRUSTED_MAX: Duration = Duration::from_secs(60);
 
-/// A round on a full disk transfers objects only to discard them, so the next one waits this many times as long as it took.
+/// On a full disk, a round transfers objects only to discard them. The delay before the next round is then this multiple of the
+/// round's duration.
 const FULL_DISK_PAUSE_FACTOR: u32 = 20;
 
-/// Anti-entropy of a node.
+/// The anti-entropy task of a node.
 pub struct AntiEntropy {
     puller: Arc<Puller>,
     pause: Duration,
     view: Mutex<AntiEntropyView>,
 }
 
-/// When a member was last found equal, and the sum that both had then.
+/// When a member was last found to be equal to this node, and the checksum that both had then.
 struct Equal {
     sum: u64,
     at: Instant,
 }
 
-/// What came of a comparison.
+/// The result of a comparison.
 enum Found {
     Equal,
-    /// Both differed, and nothing new came: it is only what is being written.
+    /// The checksums differed, but the pull found nothing new. The difference was only in-flight writes.
     Underway,
-    /// Something was missing here, or the comparison has failed.
+    /// This node lacked data, or the comparison failed.
     Other,
 }
 
-/// What anti-entropy has done since the node started.
+/// Anti-entropy statistics since the node started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct AntiEntropyView {
-    /// Comparisons with a member, those that found nothing included.
+    /// Number of comparisons with other members, including those that found no difference.
     pub comparisons: u64,
-    /// Of these, the ones that ended early.
+    /// Number of comparisons that failed.
     pub failed: u64,
-    /// What they brought.
+    /// The data that the comparisons have pulled.
     pub pulled: Pulled,
 }
 
 impl AntiEntropy {
-    /// Anti-entropy that has yet to be run, with so long a pause between two rounds.
+    /// Creates the task without starting it. `pause` is the interval between rounds.
     #[must_use]
     pub fn new(puller: Arc<Puller>, pause: Duration) -> Arc<Self> {
         Arc::new(Self { puller, pause, view: Mutex::default() })
     }
 
-    /// What was done so far.
+    /// Returns the statistics.
     #[must_use]
     pub fn view(&self) -> AntiEntropyView {
         *self.view.lock()
     }
 
-    /// Pulls for as long as the node runs.
+    /// Runs anti-entropy until the node stops.
     pub async fn run(self: Arc<Self>) {
         let (mut pause, mut equal) = (self.pause, BTreeMap::new());
         loop {
             tokio::time::sleep(pause).await;
             let started = Instant::now();
-            // Under load something is always on its way; looking for it all the time would only add to the load.
+            // Under load, some writes are always in flight. Back off, because searching for them would only add to the load.
             pause =
                 if self.round(&mut equal).await { (pause * 2).min(PAUSE_MAX.max(self.pause)) } else { self.pause };
             let resume_at = Instant::now() + started.elapsed() * FULL_DISK_PAUSE_FACTOR;
@@ -87,8 +90,7 @@ impl AntiEntropy {
         }
     }
 
-    /// Pulls once from every neighbour that may have something else. Returns whether replicas differed that were equal when looked
-    /// at closely.
+    /// Pulls once from every neighbour whose data may differ. Returns whether any of them differed only by in-flight writes.
     async fn round(&self, equal: &mut BTreeMap<Uuid, Equal>) -> bool {
         let Some(installed) = self.puller.ring.load() else { return false };
         let differing = self.puller.take_differing();
@@ -114,7 +116,7 @@ impl AntiEntropy {
         busy
     }
 
-    /// Pulls what a member has besides. `sum`: of what is here.
+    /// Pulls the data that a member has and this node lacks. `sum` is the checksum of the local data.
     async fn pull_from(&self, installed: &Installed, partitions: &[u32], sum: u64, member: MemberIndex) -> Found {
         let pulled = Mutex::new(Pulled::default());
         let outcome = self.pull_all(installed, partitions, sum, member, &pulled).await;
@@ -137,7 +139,7 @@ impl AntiEntropy {
         }
     }
 
-    /// Returns whether both were equal to begin with.
+    /// Compares checksums with a member, and pulls if they differ. Returns whether they were equal.
     async fn pull_all(
         &self,
         installed: &Installed,

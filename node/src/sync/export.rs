@@ -1,4 +1,4 @@
-//! What a node holds of some hash slots, all of it as it was at one moment: for backups, and read by them.
+//! Point-in-time exports of a node's hash slots for backups: both the serving side and the reading side.
 
 use super::for_peers::addressed;
 use super::packed::{Packer, unpack};
@@ -27,34 +27,34 @@ use tokio::time::{Instant, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-/// What readers ask for at once, in bytes of keys and objects.
+/// The page size that readers request, in bytes of keys and objects.
 const ASKED_BYTES: u32 = 1 << 20;
-/// Keys that are asked for at once.
+/// Maximum number of keys in one request.
 const KEYS_MAX: usize = 4096;
-/// How long transactions that were under way have to be decided.
+/// How long to wait for in-flight transactions to be decided.
 const CONCLUDE_MAX: Duration = Duration::from_secs(10);
-/// How long an export is kept for a reader that asks for nothing.
+/// How long an export is retained for an idle reader.
 const IDLE_MAX: Duration = Duration::from_secs(60);
-/// How long it is kept at most: the engine keeps on disk what was replaced meanwhile.
+/// Maximum lifetime of an export. While it exists, the engine retains overwritten data on disk.
 const EXPORT_MAX: Duration = Duration::from_secs(3600);
-/// How long a page may take.
+/// Timeout for fetching one page.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Some hash slots of this node as they were at one moment.
+/// A point-in-time view of some hash slots of this node.
 struct Export {
     snapshot: Arc<Snapshot>,
-    /// The tokens of these slots. The snapshot may have others too.
+    /// The tokens of these slots. The snapshot may contain others too.
     tokens: RangeInclusive<u64>,
     after: Option<Bytes>,
     _permit: OwnedSemaphorePermit,
 }
 
-/// Answers the requests of a reader, one page each, until it or its time ends.
+/// Serves an export, one page for each request, until the reader disconnects or the export times out.
 ///
 /// # Errors
-/// `FAILED_PRECONDITION` if this node is another one than the one meant, or has other lists; `UNAVAILABLE` while it has an
-/// older ring, or a transaction is not decided; `RESOURCE_EXHAUSTED` for one export too many; `NOT_FOUND` for a snapshot
-/// that is not retained.
+/// Fails with `FAILED_PRECONDITION` if this is not the intended node or its preference lists differ, `UNAVAILABLE` while it has
+/// an older ring or a transaction is undecided, `RESOURCE_EXHAUSTED` if there are too many exports, and `NOT_FOUND` if the
+/// snapshot is not retained.
 pub async fn export(
     puller: &Puller,
     snapshots: &Snapshots,
@@ -92,7 +92,7 @@ pub async fn export(
 }
 
 impl Export {
-    /// Reads the snapshot that the request names, or else takes one of its slots.
+    /// Opens the snapshot that the request names, or otherwise takes a new snapshot of the requested slots.
     async fn begin(puller: &Puller, snapshots: &Snapshots, slots: &SlotRange) -> Result<Self, Status> {
         let Puller { ring, replica, limits, .. } = puller;
         let permit = limits.exports.clone().try_acquire_owned();
@@ -110,7 +110,7 @@ impl Export {
                 Arc::new(Snapshot::take(ring, replica, (first, last), Instant::now() + CONCLUDE_MAX).await?)
             }
         };
-        // Had the lists changed before the snapshot was taken, some of the data might have been dropped already.
+        // If the lists changed before the snapshot was taken, some of the data may already have been dropped.
         check(&snapshot.installed, first, last, slots.placement_epoch)?;
         let tokens = slot_tokens(first).0..=slot_tokens(last).1;
         let after = tokens.start().checked_sub(1).map(|before| storage_key(Token(before), &[]));
@@ -136,7 +136,7 @@ impl Export {
         Ok(PageReply { packed, checksum, more, epoch: self.snapshot.installed.view.epoch() })
     }
 
-    /// Whether an object is part of what clients see: a database that was flushed is empty, also in a backup.
+    /// Whether an object is visible to clients. Flushed objects are also excluded from backups.
     fn is_shown(&self, key: &[u8], object: &[u8]) -> bool {
         let until =
             Hlc(self.snapshot.flushed_until.get(usize::from(Database::of(key).number())).copied().unwrap_or(0));
@@ -170,7 +170,7 @@ impl Export {
     }
 }
 
-/// Whether this node has these slots by the lists that the reader means.
+/// Checks that this node is a replica of these slots, under the same preference lists as the reader expects.
 fn check(installed: &Installed, first: u16, last: u16, placement_epoch: u64) -> Result<(), Status> {
     let view = &installed.view;
     let partition = |slot| view.partition(Token(slot_tokens(slot).0));
@@ -183,7 +183,7 @@ fn check(installed: &Installed, first: u16, last: u16, placement_epoch: u64) -> 
     Ok(())
 }
 
-/// An export that another node is asked for.
+/// The reading side of an export from another node.
 pub struct Exporting {
     requests: mpsc::Sender<ExportRequest>,
     pages: Streaming<PageReply>,
@@ -191,10 +191,11 @@ pub struct Exporting {
 }
 
 impl Exporting {
-    /// Has a member export some slots of one partition, from a snapshot or as they are now, and asks for the first page.
+    /// Starts an export of some slots of one partition from a member, and requests the first page. It reads the given snapshot,
+    /// or otherwise the current data.
     ///
     /// # Errors
-    /// [`CallError`]: see [`export`].
+    /// Fails with a [`CallError`]: see [`export`].
     pub async fn begin(
         peers: &Peers,
         view: &RingView,
@@ -217,10 +218,10 @@ impl Exporting {
         Ok(Self { requests, pages, more: true })
     }
 
-    /// The next items in token order; `None`: that was all. The page after them is asked for at once.
+    /// Returns the next items in token order, or `None` at the end. It immediately requests the following page.
     ///
     /// # Errors
-    /// [`PageError`]; the export has ended.
+    /// Fails with a [`PageError`], which ends the export.
     pub async fn fetch_next(&mut self) -> Result<Option<Vec<(Bytes, Bytes)>>, PageError> {
         if !self.more {
             return Ok(None);
@@ -233,10 +234,10 @@ impl Exporting {
         unpack(page.packed, page.checksum).map(Some).ok_or(PageError::Checksum)
     }
 
-    /// The objects that these keys had, without those that were not there. To be asked for once there are no more pages.
+    /// Returns the objects of these keys in the snapshot, omitting absent keys. Call it only after the last page.
     ///
     /// # Errors
-    /// [`PageError`]; the export has ended.
+    /// Fails with a [`PageError`], which ends the export.
     pub async fn fetch_keys(&mut self, keys: Vec<Bytes>) -> Result<Vec<(Bytes, Bytes)>, PageError> {
         let _ = self.requests.try_send(ExportRequest { bytes_max: ASKED_BYTES, keys, slots: None });
         let page = self.receive().await?;

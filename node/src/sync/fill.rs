@@ -1,7 +1,8 @@
-//! New holders: partitions that the ring wants copied here are pulled from so many holders that any w of the old list include
-//! one of them, and reported as synced then. Where lists get shorter, members that stay pull, too.
+//! Copies partitions to a new replica (*filling*). The node pulls each partition from enough replicas that every write quorum (w)
+//! of the old list includes one of them, and then reports the partition as synced. When a list gets shorter, the remaining
+//! members also pull.
 //!
-//! Nothing is recorded of a copy under way. A restarted node pulls again, which costs what differs.
+//! Progress is not persisted. A restarted node pulls again, which transfers only the data that still differs.
 
 use super::pull::{Pulled, Puller};
 use super::span::Span;
@@ -20,20 +21,20 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-/// Partitions that are pulled together if they have the same sources, and how many such groups at once.
+/// Maximum number of partitions with the same sources that are pulled as a group, and maximum number of concurrent groups.
 const GROUP_PARTITIONS: usize = 16;
 const GROUPS_MAX: usize = 8;
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
-/// Copying that has got nowhere for so long says whom it waits for.
+/// After this long without progress, the status names the member that copying waits for.
 const STALLED: Duration = Duration::from_secs(5);
-/// How long a holder may take to have the last transactions of a partition decided once more.
+/// How long a replica may take to have the last transactions of a partition decided again.
 const CONCLUDE_TIMEOUT: Duration = Duration::from_secs(20);
 const MOVED_KEY: &[u8] = b"moved";
 
-/// A partition, and the epoch in which it began to be filled.
+/// A partition, and the epoch in which it started filling.
 pub type Move = (u32, u64);
 
-/// What this node copies and has copied.
+/// Copies partitions to this node, and tracks the progress.
 pub struct Filling {
     puller: Arc<Puller>,
     state: Mutex<State>,
@@ -43,28 +44,28 @@ pub struct Filling {
 struct State {
     synced: BTreeSet<Move>,
     copying: BTreeSet<Move>,
-    /// Whom each group waits for, by its first partition.
+    /// The member that each group waits for, keyed by the group's first partition.
     asked: BTreeMap<u32, MemberIndex>,
-    /// When anything last arrived or was completed, or copying began.
+    /// When data last arrived, a group last completed, or copying started.
     progress: Option<Instant>,
-    /// By the moves of the last target.
+    /// The data moved for the latest rebalancing target.
     moved: Moved,
     moved_since_start: u64,
     last_error: Option<String>,
 }
 
-/// A look at what is copied, for status.
+/// The progress of copying, for the node's status.
 #[derive(Clone, Debug, Default)]
 pub struct FillingView {
     /// Moves that are complete.
     pub synced: BTreeSet<Move>,
-    /// Partitions that are being copied or wait for their turn.
+    /// Number of partitions that are being copied or are queued.
     pub copying: usize,
-    /// What the moves of the last target brought.
+    /// The data moved for the latest rebalancing target.
     pub moved: Moved,
     /// Bytes received by moves since the process started.
     pub moved_since_start: u64,
-    /// Why the last attempt that failed did so; `None` once everything is copied.
+    /// The error of the last failed attempt, or `None` once everything is copied.
     pub last_error: Option<String>,
 }
 
@@ -75,28 +76,29 @@ struct Group {
     sources: Sources,
 }
 
-/// Whom to pull from, in this order, until so many were met.
+/// The members to pull from, in order, until `need` of them have succeeded.
 #[derive(PartialEq, Eq)]
 struct Sources {
     holders: Vec<MemberIndex>,
     need: usize,
-    /// How many of them are asked about transactions.
+    /// Number of replicas that must conclude the partition's transactions.
     remembering: usize,
-    /// Others, all to be met: the data of so many holders is destroyed that what is left may lack writes, or is nothing.
+    /// Other members, which must all be pulled from. They are used when so many replicas have lost their data that the rest may
+    /// lack writes, or none is left.
     others: Vec<MemberIndex>,
 }
 
 impl Filling {
-    /// Takes up what was counted before a restart.
+    /// Loads the counters that were persisted before a restart.
     ///
     /// # Errors
-    /// When the engine cannot be read.
+    /// Fails if the engine cannot be read.
     pub fn open(puller: Arc<Puller>) -> Result<Arc<Self>, EngineError> {
         let moved = read_moved(puller.replica.engine().get(Space::Meta, MOVED_KEY)?);
         Ok(Arc::new(Self { puller, state: Mutex::new(State { moved, ..State::default() }) }))
     }
 
-    /// A look at what is copied.
+    /// Returns the current progress.
     #[must_use]
     pub fn view(&self) -> FillingView {
         let wanted = self.wanted();
@@ -111,7 +113,7 @@ impl Filling {
         }
     }
 
-    /// Whom copying waits for, if it has got nowhere for a while.
+    /// Describes which member copying waits for, if it has stalled.
     fn stalled(&self, state: &State) -> Option<String> {
         let (partition, holder) = state.asked.first_key_value()?;
         let silent = state.progress.map(|progress| progress.elapsed()).filter(|silent| *silent > STALLED)?;
@@ -120,7 +122,7 @@ impl Filling {
         Some(format!("partition {partition}: nothing has come from {name} for {} s", silent.as_secs()))
     }
 
-    /// Follows the ring and copies what it wants here, for as long as the node runs.
+    /// Watches the ring and copies the partitions that it assigns to this node, until the node stops.
     pub async fn run(self: Arc<Self>) {
         let mut epochs = self.puller.ring.watch();
         let mut groups = JoinSet::new();
@@ -137,7 +139,7 @@ impl Filling {
         }
     }
 
-    /// Moves that the ring in force wants of this node.
+    /// Returns the moves that the current ring assigns to this node.
     fn wanted(&self) -> BTreeSet<Move> {
         let Some(installed) = self.puller.ring.load() else { return BTreeSet::new() };
         let Some(me) = installed.me else { return BTreeSet::new() };
@@ -146,7 +148,8 @@ impl Filling {
         to_sync.map(|(partition, placement)| (partition, placement.epoch)).collect()
     }
 
-    /// What is to be copied next, if anything is left that is not under way. Forgets what is no longer wanted.
+    /// Returns the next group to copy, if any moves have not started yet. Also forgets completed moves that the ring no longer
+    /// assigns.
     fn next_group(&self) -> Option<Group> {
         let (installed, wanted) = (self.puller.ring.load()?, self.wanted());
         let mut state = self.state.lock();
@@ -168,19 +171,19 @@ impl Filling {
         let mut holders = placement.map(|placement| placement.preference.clone()).unwrap_or_default();
         let w = installed.view.ring().quorums.of_list(holders.len()).1;
         let gone = holders.iter().filter(|&&holder| installed.view.ring().is_gone(holder)).count();
-        // What a transaction wrote is at a majority, whatever w is.
+        // A transaction's writes are on a majority, regardless of w.
         let majority = holders.len() / 2 + 1;
         let others = if gone >= w.min(majority) { self.others(installed, placement) } else { Vec::new() };
         let mut need = holders_to_meet(holders.len(), w.min(majority), gone);
         let remembering = holders_to_meet(holders.len(), majority, gone);
         if let Some(at) = holders.iter().position(|&holder| installed.me == Some(holder)) {
-            // One of the old list itself, and it has its data.
+            // This node is in the old list, so its own data counts as one source.
             holders.remove(at);
             need = need.saturating_sub(1);
         } else if fault_injection::is("synced-after-too-few") {
             need = need.min(1);
         }
-        // Different runs of partitions and different newcomers begin with different holders.
+        // Spread the load: different groups of partitions and different new members start with different sources.
         holders.sort_unstable();
         let turn = partition as usize / GROUP_PARTITIONS + installed.me.map_or(0, |me| usize::from(me.0));
         let turn = turn % holders.len().max(1);
@@ -190,9 +193,9 @@ impl Filling {
         Sources { holders, need, remembering, others }
     }
 
-    /// Members that may have copied a partition before its holders were lost: other new ones, and any that were to be holders and then
-    /// were not. No reads go by the new list before all of it is equal, so all new ones are asked. One of the rest that is away hands
-    /// over what it has when it is back.
+    /// Returns the members that may have copied a partition before its replicas were lost: the other new replicas, and members
+    /// that an abandoned move may have made replicas. All new replicas are included, because reads must not use the new list
+    /// until all its members have the same data. Any other member that is down hands over its data when it returns.
     fn others(&self, installed: &Installed, placement: Option<&Placement>) -> Vec<MemberIndex> {
         let is_near = |member: &Member| {
             let peer = self.puller.peers.by_incarnation(member.incarnation);
@@ -246,8 +249,8 @@ impl Filling {
         for (members, need) in [(holders, *need), (others, others.len())] {
             ask_enough(members, need, pull).await.map_err(|why| format!("partition {first}: {why}"))?;
         }
-        // What holders remember of transactions is not copied: they see to it that the last one of each hash slot is known to a
-        // quorum of the new list as well. So many are asked that any quorum includes one.
+        // Transaction records are not copied. Instead, the old replicas ensure that a quorum of the new list also knows the last
+        // transaction of each hash slot. Enough of them are asked that every quorum includes one.
         let concluded = ask_enough(holders, *remembering, |holder| self.ask_to_conclude(moves, holder));
         concluded.await.map_err(|why| format!("transactions: {why}"))?;
         self.keep_moved().await.map_err(|error| format!("partition {first}: {error}"))
@@ -268,7 +271,7 @@ impl Filling {
         Ok(())
     }
 
-    /// Counts what arrived for the target in force.
+    /// Adds pulled data to the counters for the current rebalancing target.
     fn arrived(&self, pulled: Pulled) {
         let installed = self.puller.ring.load();
         let target = installed.as_ref().and_then(|installed| installed.view.ring().target.as_ref());
@@ -283,7 +286,7 @@ impl Filling {
         state.progress = Some(Instant::now());
     }
 
-    /// Keeps the count across restarts.
+    /// Persists the counters, so that they survive a restart.
     async fn keep_moved(&self) -> Result<(), StorageError> {
         let moved = put_moved(self.state.lock().moved);
         let reservation = self.puller.replica.committer().reserve_control().await;
@@ -291,7 +294,7 @@ impl Filling {
     }
 }
 
-/// Asks holders one after the other until so many have done what is asked.
+/// Calls `ask` for one replica after another, until `need` calls have succeeded.
 async fn ask_enough<F: Future<Output = Result<(), String>>>(
     holders: &[MemberIndex],
     need: usize,

@@ -1,4 +1,4 @@
-//! What this node answers to peers that pull from it.
+//! Serves peers that pull from this node.
 
 use super::packed::Packer;
 use super::pull::Puller;
@@ -15,16 +15,16 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use tonic::Status;
 
-/// Bytes of keys and objects looked at for one page, sent or not.
+/// Maximum number of bytes of keys and objects that are scanned for one page, whether or not they are sent.
 const LOOKED_AT_BYTES_MAX: usize = 8 << 20;
-/// Bytes that an item looked at is counted with besides its key and object.
+/// Bytes counted for each scanned item in addition to its key and object.
 const ITEM_OVERHEAD_BYTES: usize = 128;
 
-/// Of which parts of some spans there is something else here than the sender has.
+/// Returns the parts of some spans in which this node has data that differs from the sender's.
 ///
 /// # Errors
-/// `UNAVAILABLE` while this node has an older ring, `FAILED_PRECONDITION` if it has other lists, or is another node than the
-/// one meant.
+/// Fails with `UNAVAILABLE` while this node has an older ring, and `FAILED_PRECONDITION` if its preference lists differ or it is
+/// not the intended node.
 pub async fn compare(puller: &Puller, request: CompareRequest) -> Result<CompareReply, Status> {
     let Puller { ring, replica, .. } = puller;
     let newest = request.spans.iter().map(|span| span.placement_epoch).max().unwrap_or_default();
@@ -56,11 +56,11 @@ pub async fn compare(puller: &Puller, request: CompareRequest) -> Result<Compare
     Ok(CompareReply { differing })
 }
 
-/// Items of some token ranges that the sender does not have as they are here. Every write is among them that was let in before
-/// the lists became what they are.
+/// Returns the items in some token ranges that the sender lacks or has in a different version. This covers every write that this
+/// node accepted before the preference lists last changed.
 ///
 /// # Errors
-/// As [`compare`], and `INTERNAL` when the engine cannot be read.
+/// Fails in the same cases as [`compare`], and with `INTERNAL` if the engine cannot be read.
 pub async fn pull(puller: &Puller, request: PullRequest) -> Result<PullReply, Status> {
     let Puller { ring, replica, limits, .. } = puller;
     let newest = request.ranges.iter().map(|range| range.placement_epoch).max().unwrap_or_default();
@@ -71,7 +71,7 @@ pub async fn pull(puller: &Puller, request: PullRequest) -> Result<PullReply, St
     let sender = uuid_from("sender", &request.sender)?;
     limits.sending.ready().await;
     if request.after.is_empty() {
-        // What is queued is applied to the engine, where scans see it.
+        // Wait until queued writes are applied to the engine, so that scans see them.
         replica.committer().barrier().await?;
     }
     let read = move |engine: &dyn Engine| {
@@ -92,17 +92,18 @@ pub async fn pull(puller: &Puller, request: PullRequest) -> Result<PullReply, St
     Ok(PullReply { packed, checksum, after: if more { page.last.into() } else { Bytes::new() } })
 }
 
-/// A page on its way into a reply.
+/// A page that is being built for a reply.
 struct Page {
     packer: Packer,
-    /// Bytes of items that were looked at.
+    /// Total size of the items scanned so far.
     looked_at: usize,
-    /// Storage key of the last of them.
+    /// Storage key of the last scanned item.
     last: Vec<u8>,
 }
 
 impl Page {
-    /// Adds what the sender lacks of a range, behind a storage key. Returns whether there is more than the page takes.
+    /// Adds the items of a range that the sender lacks, starting after the storage key `after`. Returns whether more remain than
+    /// fit in the page.
     fn add(
         &mut self,
         engine: &dyn Engine,
@@ -134,10 +135,12 @@ impl Page {
     }
 }
 
-/// Pulls what the sender has of a partition, since no list names the sender for it. All of it is durable here then.
+/// Pulls a partition's data from a sender that is in none of its preference lists. On success, all of that data is durable on
+/// this node.
 ///
 /// # Errors
-/// As [`compare`], and `UNAVAILABLE` when it could not be pulled.
+/// Fails in the same cases as [`compare`], with `RESOURCE_EXHAUSTED` if the disk is full, and with `UNAVAILABLE` if the pull
+/// fails otherwise.
 pub async fn take(puller: &Puller, request: TakeRequest) -> Result<TakeReply, Status> {
     let TakeRequest { cluster, incarnation, sender, partition, placement_epoch } = request;
     let installed = addressed(&puller.ring, &cluster, &incarnation, placement_epoch).await?;
@@ -155,7 +158,7 @@ pub async fn take(puller: &Puller, request: TakeRequest) -> Result<TakeReply, St
     })
 }
 
-/// The ring in force, once it is of this epoch or a later one, if this is the node that is meant.
+/// Checks that a request is addressed to this node, waits for a ring with at least this epoch, and returns the current ring.
 pub(crate) async fn addressed(
     ring: &RingState,
     cluster: &[u8],

@@ -1,5 +1,5 @@
-//! Delivering hints: to the member they were written for as soon as it answers, or, when the ring has moved the
-//! partition away from it, to those that hold the partition now.
+//! Hinted handoff. Hints are delivered to their target member as soon as it is reachable. If the partition has moved away from
+//! that member, they go to its current replicas.
 
 mod due;
 
@@ -21,30 +21,30 @@ use tokio::time::Instant;
 use uuid::Uuid;
 
 const PAGE_HINTS_MAX: usize = 256;
-/// Hints of one member under way at once: the back-pressure on the receiver.
+/// Maximum number of in-flight hints for one member, which limits the load on the receiver.
 const AT_ONCE_MAX: usize = 32;
-/// Members whose hints are gone through at once.
+/// Maximum number of members whose hints are scanned concurrently.
 const WALKS_MAX: usize = 4;
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What delivering hints takes.
+/// The task that delivers hints.
 pub struct Delivery {
-    /// Between two looks at whose hints are to be delivered.
+    /// Interval between checks for deliverable hints.
     pub pause: Duration,
-    /// Where the hints are, who they are for, and how fast that may go.
+    /// Provides the hints, the peers to send them to, and the rate limit.
     pub puller: Arc<Puller>,
 }
 
-/// Where a hint has gone.
+/// The result of delivering one hint.
 struct Handoff {
-    /// Whether all holders have it.
+    /// Whether all required receivers have stored it.
     to_all: bool,
-    /// Sent for that.
+    /// Number of bytes sent.
     bytes: u64,
 }
 
 impl Delivery {
-    /// Delivers hints for as long as the node runs.
+    /// Delivers hints until the node stops.
     pub async fn run(self) {
         let (mut backoff, mut walks) = (Backoff::new(self.pause), FuturesUnordered::new());
         loop {
@@ -59,7 +59,7 @@ impl Delivery {
         }
     }
 
-    /// Whose hints are to be gone through now, those first that can be delivered.
+    /// Returns the members whose hints are due for a delivery pass, with the reachable ones first.
     fn due(&self, backoff: &mut Backoff, walks_max: usize) -> Vec<Uuid> {
         let targets = self.puller.replica.hints.targets();
         backoff.keep(&targets);
@@ -80,14 +80,14 @@ impl Delivery {
         installed.me == Some(index) || self.puller.peers.by_index(index).is_some_and(|peer| peer.is_up())
     }
 
-    /// Goes through the hints for a member once.
+    /// Makes one delivery pass (*walk*) over the hints for a member.
     async fn walk(&self, target: Uuid) -> (Uuid, Walked) {
         let (mut walked, mut after) = (Walked::default(), None);
         loop {
             let (bytes, next) = self.page(target, after, &mut walked).await;
             self.puller.limits.sending.take(bytes);
             self.puller.limits.sending.ready().await;
-            // Requests get their turn.
+            // Yield to client requests.
             tokio::task::yield_now().await;
             if next.is_none() {
                 return (target, walked);
@@ -96,9 +96,9 @@ impl Delivery {
         }
     }
 
-    /// Delivers the hints of a page. Returns how many bytes were sent, and where the next page begins.
+    /// Delivers one page of hints. Returns the number of bytes sent, and the cursor for the next page.
     async fn page(&self, target: Uuid, after: Option<Bytes>, walked: &mut Walked) -> (u64, Option<Bytes>) {
-        // What is read here is on its way until the last of it is stored.
+        // These hints count as in flight until the last one is stored.
         let _operation = self.puller.replica.begin_operation();
         let page = match self.puller.replica.hints.page(target, after, PAGE_HINTS_MAX).await {
             Ok(page) => page,
@@ -128,8 +128,8 @@ impl Delivery {
         (bytes, page.next)
     }
 
-    /// Gives the object to all that must have it before the hint is removed. If one does not take it the hint stays, and is
-    /// tried again.
+    /// Sends the object to every member that must have it before the hint is deleted. If one of them does not store it, the hint
+    /// remains and is retried later.
     async fn give(&self, installed: &Installed, target: Uuid, hint: &HeldHint) -> Handoff {
         let mut handoff = Handoff { to_all: true, bytes: 0 };
         for receiver in receivers(installed, target, hint) {
@@ -159,8 +159,8 @@ fn written_ms(hint: &HeldHint) -> Option<u64> {
     object.max_timestamp().map(Hlc::millis)
 }
 
-/// The members that must have the object before the hint may go: its target while the ring lists it for the partition, else
-/// all current holders of the partition.
+/// Returns the members that must have the object before the hint may be deleted: its target if that is still a replica of the
+/// partition, and otherwise all current replicas.
 fn receivers(installed: &Installed, target: Uuid, hint: &HeldHint) -> Vec<MemberIndex> {
     let holders = installed.placement(hint.token).holders();
     let member = installed.view.ring().member_by_incarnation(target);

@@ -1,4 +1,4 @@
-//! The limit on copying between nodes: so many bytes a second in each direction, by the ring in force.
+//! The rate limit for copying between nodes. The current ring sets the number of bytes per second in each direction.
 
 use crate::ring_state::RingState;
 use dynamo::limiter::TokenBucket;
@@ -10,23 +10,23 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-/// Exports that a node takes part in at once.
+/// Maximum number of concurrent exports on a node.
 const EXPORTS_MAX: usize = 32;
 
-/// Another limit is heeded after so long at most.
+/// Maximum time before a waiter notices a changed limit.
 const WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// Limits of what a node copies, shared by everything that copies.
+/// The limits that all copying on a node shares.
 pub(crate) struct CopyLimits {
-    /// Pages handed out, objects handed over, hints delivered.
+    /// Limits outgoing pages, handed-over objects and delivered hints.
     pub(super) sending: Limiter,
-    /// Pages of partitions that are copied here.
+    /// Limits incoming pages of partitions.
     pub(super) receiving: Limiter,
-    /// Exports that may begin. The backup itself says how fast it reads.
+    /// Limits the number of concurrent exports. The backup controls its own read rate.
     pub(super) exports: Arc<Semaphore>,
 }
 
-/// One direction.
+/// The rate limiter for one direction.
 pub(super) struct Limiter {
     ring: Arc<RingState>,
     started: Instant,
@@ -35,7 +35,7 @@ pub(super) struct Limiter {
 }
 
 impl CopyLimits {
-    /// Limits that follow the ring of this node.
+    /// Creates limits that follow this node's current ring.
     pub(super) fn new(ring: &Arc<RingState>) -> Self {
         let limiter = || Limiter {
             ring: ring.clone(),

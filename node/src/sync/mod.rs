@@ -1,9 +1,9 @@
-//! Getting data to where the ring says it belongs, and keeping replicas equal.
+//! Moves data to the nodes that the ring assigns it to, and keeps replicas in sync.
 //!
-//! There is one way in which data gets from node to node besides requests of clients: a node [pulls](Puller) what a peer has
-//! of some partitions and it has not. New holders pull from the old ones ([`Filling`]), holders from each other
-//! ([`AntiEntropy`]), and holders from a node that has what no list names it for, when that asks them to ([`Unlisted`]).
-//! Only hints are delivered otherwise. Backups read what a node [exports](export()).
+//! Apart from client requests and hints, data moves between nodes in only one way: a node [pulls](Puller) the data that it lacks
+//! in some partitions from a peer. New replicas pull from the old ones ([`Filling`]), and replicas pull from each other
+//! ([`AntiEntropy`]). A node with leftover data of a partition that it does not replicate asks the replicas to pull it
+//! ([`Unlisted`]). Backups read the data that a node [exports](export()).
 
 mod entropy;
 mod export;

@@ -1,14 +1,14 @@
-//! Items of a page side by side in one buffer: a page of a mebibyte is one allocation and one checksum at each end, where
-//! a message for each item would cost more than sending it.
+//! Packs the items of a page into one buffer. A 1 MiB page then needs one allocation and one checksum at each end, whereas a
+//! message for each item would cost more than the transfer itself.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-/// Bytes before the key of an item: the lengths of key and object.
+/// Size of an item's header, which holds the lengths of its key and object.
 const LENGTHS_BYTES: usize = 8;
-/// Largest page handed out, in bytes of keys and objects, give or take one item.
+/// Maximum page size, in bytes of keys and objects. The last item may exceed it.
 const PAGE_BYTES_MAX: u64 = 4 << 20;
 
-/// Items on their way into a buffer.
+/// Builds the buffer of a page.
 pub(super) struct Packer {
     packed: BytesMut,
     items: usize,
@@ -16,18 +16,18 @@ pub(super) struct Packer {
 }
 
 impl Packer {
-    /// `bytes_asked`: of all keys and objects. Those who ask get fewer if that is too much.
+    /// `bytes_asked` is the requested total size of keys and objects. It is capped at the maximum page size.
     pub(super) fn new(bytes_asked: u64) -> Self {
         let bytes_max = bytes_asked.clamp(1, PAGE_BYTES_MAX) as usize;
         Self { packed: BytesMut::with_capacity(bytes_max + bytes_max / 64), items: 0, bytes_max }
     }
 
-    /// Whether no more items are to come.
+    /// Whether the page is full.
     pub(super) fn is_full(&self) -> bool {
         self.bytes() >= self.bytes_max
     }
 
-    /// Adds an item. Neither part has 4 GiB.
+    /// Adds an item. The key and the object must each be smaller than 4 GiB.
     pub(super) fn push(&mut self, key: &[u8], object: &[u8]) {
         for part in [key, object] {
             self.packed.put_u32_le(u32::try_from(part.len()).unwrap_or(u32::MAX));
@@ -46,14 +46,14 @@ impl Packer {
         self.packed.len() - self.items * LENGTHS_BYTES
     }
 
-    /// The buffer and its CRC-32.
+    /// Returns the buffer and its CRC-32.
     pub(super) fn finish(self) -> (Bytes, u32) {
         let checksum = crc32fast::hash(&self.packed);
         (self.packed.freeze(), checksum)
     }
 }
 
-/// Takes items apart, as slices of the buffer; `None`: it is not made of whole items, or has another checksum.
+/// Splits a buffer into items, which are slices of it. Returns `None` if an item is truncated or the checksum does not match.
 pub(super) fn unpack(mut packed: Bytes, checksum: u32) -> Option<Vec<(Bytes, Bytes)>> {
     if crc32fast::hash(&packed) != checksum {
         return None;
@@ -85,7 +85,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn items_come_out_as_they_went_in(items: Vec<(Vec<u8>, Vec<u8>)>) {
+        fn items_round_trip(items: Vec<(Vec<u8>, Vec<u8>)>) {
             let (packed, checksum) = pack(&items);
             let unpacked = unpack(packed, checksum).unwrap().into_iter();
             let unpacked: Vec<_> = unpacked.map(|(key, object)| (key.to_vec(), object.to_vec())).collect();
@@ -93,7 +93,7 @@ mod tests {
         }
 
         #[test]
-        fn what_was_cut_off_or_changed_is_not_taken(item: (Vec<u8>, Vec<u8>), at: prop::sample::Index, bit in 0..8u32) {
+        fn truncated_or_corrupt_page_is_rejected(item: (Vec<u8>, Vec<u8>), at: prop::sample::Index, bit in 0..8u32) {
             let (packed, checksum) = pack(&[item]);
             let at = at.index(packed.len());
             let mut changed = packed.to_vec();
@@ -112,7 +112,7 @@ mod tests {
             let (good, _) = pack(&[item(noise), item(noise), item(noise)]);
             let bytes = Bytes::from(damaged(noise, &good, &good[..20]));
             let checksum = crc32fast::hash(&bytes);
-            // An item without key and object has 8 bytes, and two handles.
+            // An empty item takes 8 bytes in the page, but unpacks to two `Bytes` handles.
             if let Some(items) = within(1024 + 32 * bytes.len(), || unpack(bytes.clone(), checksum)) {
                 let items: Vec<_> =
                     items.into_iter().map(|(key, object)| (key.to_vec(), object.to_vec())).collect();

@@ -1,4 +1,4 @@
-//! Pages of a partition, for clients that scan.
+//! Pages of a partition, for client scans.
 
 use super::for_peers::addressed;
 use super::packed::{Packer, unpack};
@@ -17,24 +17,24 @@ use tokio::time::Instant;
 use tonic::Status;
 
 const PAGE_ITEMS_MAX: u32 = 16 << 10;
-/// How long transactions that are under way have to be decided.
+/// How long to wait for in-flight transactions to be decided.
 const DECIDE_MAX: Duration = Duration::from_secs(5);
 
-/// Why a member's page cannot be used.
+/// The reason why a page could not be fetched from a member.
 #[derive(Debug, thiserror::Error)]
 pub enum PageError {
-    /// It did not come.
+    /// The call failed.
     #[error(transparent)]
     Call(#[from] CallError),
-    /// The page does not have the checksum it came with.
+    /// The page does not match its checksum.
     #[error("a page was damaged on its way")]
     Checksum,
 }
 
-/// Fetches one page of keys and objects, slices of one buffer, in the order of tokens; fills in whom it is for.
+/// Fetches one page of keys and objects in token order, as slices of one buffer. Sets the member's incarnation in the request.
 ///
 /// # Errors
-/// [`PageError`].
+/// Fails with a [`PageError`] if the call fails or the page is corrupt.
 pub async fn fetch_page(peers: &Peers, member: MemberIndex, mut request: PageRequest) -> Result<Page, PageError> {
     let (mut client, incarnation) = peers.client(member).await?;
     request.incarnation = uuid_bytes(incarnation);
@@ -43,17 +43,17 @@ pub async fn fetch_page(peers: &Peers, member: MemberIndex, mut request: PageReq
     Ok(Page { items, more: page.more })
 }
 
-/// To be awaited before the first page of a token range is read here: see [`Replica::wait_until_stored`].
+/// Must be awaited before the first page of a token range is read locally: see [`Replica::wait_until_stored`].
 pub(crate) async fn wait_until_stored(replica: &Replica, first: Token, last: Token) -> Result<(), ReplicaError> {
     replica.wait_until_stored(first.slot()..=last.slot(), Instant::now() + DECIDE_MAX).await
 }
 
-/// One page of a token range. Holds every write that was acknowledged before the first was asked for, as far as this node has a part
-/// in it.
+/// Serves one page of a token range. The pages include every write in which this node took part and that was acknowledged before
+/// the first page was requested.
 ///
 /// # Errors
-/// `UNAVAILABLE` while this node is behind that epoch, `FAILED_PRECONDITION` for another cluster or another
-/// incarnation.
+/// Fails with `UNAVAILABLE` while this node's ring is older than the request's epoch, and `FAILED_PRECONDITION` if the request is
+/// for another cluster or incarnation.
 pub async fn page(ring: &RingState, replica: &Replica, request: PageRequest) -> Result<PageReply, Status> {
     addressed(ring, &request.cluster, &request.incarnation, request.epoch).await?;
     if request.after.is_empty() {

@@ -1,10 +1,12 @@
-//! `pull`: making this node have everything that a peer has of some partitions. It is the one way in which data gets from
-//! node to node, but for requests of clients and hints.
+//! `pull` copies to this node all data that a peer has in some partitions. Apart from client requests and hints, it is the only
+//! way in which data moves between nodes.
 //!
-//! The sums of leaves are compared first (see [`dynamo::reconcile`]), from whole partitions down to single leaves: a Merkle
-//! tree (Dynamo §4.7) whose upper levels are made when they are asked for. Of leaves that differ this node says which items
-//! it has, and the peer sends those that are missing here or others there, which are merged as they come. An empty leaf
-//! differs wherever there is anything, so copying is comparing, and what was interrupted goes on where leaves agree already.
+//! It first compares checksums (*sums*, see [`dynamo::reconcile`]), from whole partitions down to single leaves. This is a Merkle
+//! tree (Dynamo §4.7) whose upper levels are computed on demand. For each leaf that differs, this node sends the hashes of its
+//! items. The peer returns the items that are missing or different, and they are merged as they arrive.
+//!
+//! An empty leaf differs from any non-empty one, so a full copy is just a comparison, and an interrupted copy resumes by skipping
+//! the leaves that already match.
 
 use super::limiter::CopyLimits;
 use super::packed::unpack;
@@ -32,46 +34,47 @@ use tokio::time::Instant;
 use tonic::transport::Channel;
 use uuid::Uuid;
 
-/// How long a peer may take to answer: it may have to wait for a ring, a disk and its limit.
+/// Timeout for a call to a peer, which may have to wait for a ring, its disk and its rate limit.
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// Between two pages of one pull passes less.
+/// Upper bound on the time between two pages of one pull.
 const FETCHED_LATELY: Duration = Duration::from_secs(1);
-/// Pages that may be asked for and not yet durable, all pulls together: a few MiB, so that a slow disk slows them down.
+/// Maximum number of pages, across all pulls, that are requested but not yet durable. This is a few MiB, so that a slow disk
+/// applies backpressure.
 const PAGES_IN_FLIGHT_MAX: usize = 16;
-/// Bounds of a page, in bytes. Between them it is a 64th of what may be copied in a second, so that several pulls go on at
-/// once, whatever the limit.
+/// Minimum and maximum page size, in bytes. Between these, a page is 1/64 of the per-second rate limit, so that several pulls
+/// make progress concurrently at any limit.
 const PAGE_BYTES: (u64, u64) = (4 << 10, 512 << 10);
-/// Parts that a span which differs is cut into, and spans that are compared by one call.
+/// Number of parts that a differing span is split into, and maximum number of spans that one call compares.
 const FANOUT: usize = 16;
 const SPANS_MAX: usize = 4096;
-/// Bounds of a question about items: token ranges, and bytes of the hashes of what is here.
+/// Limits of one pull request: the number of token ranges, and the total size of the hashes of local items.
 const RANGES_MAX: usize = 1024;
 const HASHES_BYTES_MAX: usize = 1 << 20;
-/// Bytes of items, each counted with a little more than it has, that are read here before requests get their turn.
+/// Bytes of local items that are read before yielding to client requests. Each item counts with some overhead.
 const READ_BYTES_MAX: usize = 1 << 20;
 const ITEM_OVERHEAD_BYTES: usize = 128;
-/// Objects that are merged before requests get their turn.
+/// Number of objects that are merged before yielding to client requests.
 const ITEMS_AT_ONCE: usize = 16;
 
-/// Why a pull ended early. What had come is merged and stays; the next one goes on from there.
+/// The reason why a pull failed. Data that has already arrived stays merged, and the next pull resumes from there.
 #[derive(Debug, thiserror::Error)]
 pub enum PullError {
-    /// The peer did not answer, or refused.
+    /// The peer did not respond, or rejected the call.
     #[error(transparent)]
     Call(#[from] CallError),
-    /// Its answer does not fit the question, or was damaged on its way.
+    /// The reply does not match the request, or was corrupted in transit.
     #[error("malformed answer")]
     Malformed,
     /// This node's engine cannot be read.
     #[error(transparent)]
     Engine(#[from] EngineError),
-    /// An object was not taken.
+    /// The local replica rejected an object.
     #[error(transparent)]
     Replica(#[from] ReplicaError),
     /// An object could not be stored.
     #[error(transparent)]
     Storage(#[from] StorageError),
-    /// A commit has failed meanwhile, perhaps of something that was equal.
+    /// A commit failed during the pull, and may have rolled back data that had compared as equal.
     #[error("a commit failed meanwhile")]
     CommitFailed,
 }
@@ -87,14 +90,14 @@ impl PullError {
     }
 }
 
-/// What a pull has brought.
+/// The amount of data that a pull has transferred.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Pulled {
     /// Bytes of keys and objects.
     pub bytes: u64,
-    /// Objects.
+    /// Number of objects.
     pub items: u64,
-    /// Those of them that have changed anything here.
+    /// Number of objects that changed the local data.
     pub new_items: u64,
 }
 
@@ -106,21 +109,21 @@ impl std::ops::AddAssign for Pulled {
     }
 }
 
-/// What pulling needs, and answering other nodes that pull.
+/// Shared state for pulling from peers, and for serving their pulls.
 pub struct Puller {
     pub(super) ring: Arc<RingState>,
     pub(super) replica: Arc<Replica>,
     pub(super) peers: Arc<Peers>,
     pub(crate) limits: CopyLimits,
     in_flight: Arc<Semaphore>,
-    /// When peers that fetch much from here last did.
+    /// For each peer that is pulling many pages from this node, the time of its last request.
     fetched: Mutex<BTreeMap<Uuid, Instant>>,
-    /// Members that have found something else here than they have.
+    /// Members that have found that their data differs from this node's.
     differing: Mutex<BTreeSet<Uuid>>,
 }
 
 impl Puller {
-    /// Pulls of a node, which share their bounds.
+    /// Creates the state that all pulls of a node share, including their limits.
     #[must_use]
     pub fn new(ring: Arc<RingState>, replica: Arc<Replica>, peers: Arc<Peers>) -> Arc<Self> {
         let (limits, in_flight) = (CopyLimits::new(&ring), Arc::new(Semaphore::new(PAGES_IN_FLIGHT_MAX)));
@@ -128,47 +131,48 @@ impl Puller {
         Arc::new(Self { ring, replica, peers, limits, in_flight, fetched, differing })
     }
 
-    /// A member has found something else here than it has: it may have what is missing here.
+    /// Records that a member has found a difference. It may have data that this node lacks.
     pub(super) fn note_difference(&self, member: Uuid) {
         if !fault_injection::is("difference-not-noted") {
             self.differing.lock().insert(member);
         }
     }
 
-    /// Members of which that was noted since the last call.
+    /// Returns the members that have found a difference since the last call.
     pub(super) fn take_differing(&self) -> BTreeSet<Uuid> {
         std::mem::take(&mut *self.differing.lock())
     }
 
-    /// A peer fetches from here, and there is more for it.
+    /// Records that a peer has pulled a page, and that more pages remain.
     pub(super) fn note_fetch(&self, peer: Uuid) {
         let mut fetched = self.fetched.lock();
         fetched.retain(|_, at| at.elapsed() < FETCHED_LATELY);
         fetched.insert(peer, Instant::now());
     }
 
-    /// Whether a peer is fetching much from here: it brings itself up to date, and what it has is older.
+    /// Whether a peer is pulling many pages from this node. It is then catching up, so its data is older.
     pub(super) fn is_fetching(&self, peer: Uuid) -> bool {
         self.fetched.lock().get(&peer).is_some_and(|at| at.elapsed() < FETCHED_LATELY)
     }
 
-    /// Whether a peer has this sum over all partitions that both have to have.
+    /// Whether a peer has this checksum over all partitions that both nodes replicate.
     ///
     /// # Errors
-    /// [`PullError`].
+    /// Fails with a [`PullError`] if the call fails.
     pub(super) async fn is_equal(&self, view: &RingView, sum: u64, peer: MemberIndex) -> Result<bool, PullError> {
         let all = Some(sum);
         let mut session = Session::new(self, view, peer, Purpose::Data).await?;
         Ok(session.ask_which_differ(CompareRequest { all, ..CompareRequest::default() }).await?.is_empty())
     }
 
-    /// Makes this node have everything that a peer has of these spans, durably. `arrived` is called for what comes.
+    /// Durably copies to this node all data that a peer has in these spans. `arrived` is called for each page.
     ///
-    /// On a full disk, a pull of [`Purpose::Data`] still stores the deleted and expired objects before it fails, so that they can be
-    /// collected.
+    /// On a full disk, a pull of [`Purpose::Data`] still stores the deleted and expired objects before it fails, so that they can
+    /// be collected.
     ///
     /// # Errors
-    /// [`PullError`], also when a newer ring changes the lists of one of the partitions.
+    /// Fails with a [`PullError`] if the pull is incomplete, for example because a newer ring changes the lists of one of the
+    /// partitions.
     pub(super) async fn pull(
         &self,
         view: &RingView,
@@ -177,7 +181,7 @@ impl Puller {
         purpose: Purpose,
         arrived: impl Fn(Pulled) + Sync,
     ) -> Result<(), PullError> {
-        // Before anything is compared: what is equal may be lost with a commit that fails later.
+        // Read this before comparing, because a later commit failure may roll back data that compared as equal.
         let failed_commits = self.replica.after_failures().await;
         let mut session = Session::new(self, view, peer, purpose).await?;
         for leaf in session.differing_leaves(spans).await? {
@@ -212,12 +216,13 @@ impl Puller {
         if let Some(refused) = session.refused {
             return Err(refused.into());
         }
-        // What is equal may have come by other ways and not be durable yet.
+        // Data that compared as equal may have arrived by another path, and may not be durable yet.
         self.replica.committer().barrier().await?;
         if self.replica.failed_commits() == failed_commits { Ok(()) } else { Err(PullError::CommitFailed) }
     }
 
-    /// What is here of a token range, as far as it is read in one go, and where the rest begins.
+    /// Returns the hashes of the local items in a token range, up to the limit for one read, and the token at which the rest
+    /// starts.
     fn known(
         engine: &dyn Engine,
         first_token: u64,
@@ -246,15 +251,15 @@ impl Puller {
 /// One pull.
 struct Session<'a> {
     puller: &'a Puller,
-    /// The ring by whose lists this node pulls.
+    /// The ring whose preference lists this pull uses.
     view: &'a RingView,
     client: PeerClient<Channel>,
-    /// Cluster, incarnation of the peer, and this node's.
+    /// The cluster ID, the peer's incarnation, and this node's incarnation.
     names: [Bytes; 3],
-    /// What is to be asked about next, and the bytes of its hashes.
+    /// The ranges for the next request, and the total size of their hashes.
     asked: Vec<ItemRange>,
     hashes_bytes: usize,
-    /// What has come and is not yet durable.
+    /// Pages that have been merged but are not durable yet.
     behind: JoinSet<Result<(), StorageError>>,
     purpose: Purpose,
     /// Set once the full disk has refused an object.
@@ -283,9 +288,9 @@ impl<'a> Session<'a> {
         })
     }
 
-    /// Leaves of these spans of which the peer has anything else, in their order.
+    /// Returns, in order, the leaves of these spans in which the peer has different data.
     async fn differing_leaves(&mut self, mut spans: Vec<Span>) -> Result<Vec<Span>, PullError> {
-        // All partitions have as many leaves.
+        // All partitions have the same number of leaves.
         let mut parts = 1;
         loop {
             spans = self.differing_parts(&spans, parts).await?;
@@ -315,11 +320,11 @@ impl<'a> Session<'a> {
         Ok(call(CALL_TIMEOUT, self.client.compare(request)).await?.differing)
     }
 
-    /// Asks for what the peer has besides in a range, with other ranges.
+    /// Adds a range to the next request, and sends the request if it is full.
     async fn ask_about(&mut self, range: ItemRange, arrived: &(impl Fn(Pulled) + Sync)) -> Result<(), PullError> {
         self.hashes_bytes += range.hashes.len();
         match self.asked.last_mut() {
-            // Where nothing is here, many leaves are one range.
+            // Coalesce adjacent leaves that are empty locally into one range.
             Some(before)
                 if before.hashes.is_empty()
                     && range.hashes.is_empty()
@@ -336,13 +341,13 @@ impl<'a> Session<'a> {
         Ok(())
     }
 
-    /// Fetches and merges what the peer has besides in the ranges that were collected.
+    /// Fetches and merges the items that this node lacks in the collected ranges.
     async fn fetch(&mut self, arrived: &(impl Fn(Pulled) + Sync)) -> Result<(), PullError> {
         let (mut ranges, mut after) = (std::mem::take(&mut self.asked), Bytes::new());
         self.hashes_bytes = 0;
         let limiter = &self.puller.limits.receiving;
         while !ranges.is_empty() {
-            // Never closed.
+            // The semaphore is never closed.
             let room = self.puller.in_flight.clone().acquire_owned().await.ok();
             limiter.ready().await;
             let [cluster, incarnation, sender] = self.names.clone();
@@ -355,7 +360,7 @@ impl<'a> Session<'a> {
                 after: after.clone(),
                 bytes_max,
             };
-            // Until all of it is merged, the removal of dead objects waits for it.
+            // Tombstone collection waits until the whole page is merged.
             let _operation = self.puller.replica.begin_operation();
             let reply = call(CALL_TIMEOUT, self.client.pull(request)).await?;
             let pulled = self.merge(reply.packed, reply.checksum, room).await?;
@@ -374,7 +379,7 @@ impl<'a> Session<'a> {
         Ok(())
     }
 
-    /// Merges a page; it has its room until it is durable.
+    /// Merges a page. It holds its permit (`room`) until it is durable.
     async fn merge(
         &mut self,
         packed: Bytes,

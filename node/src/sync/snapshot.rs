@@ -1,4 +1,4 @@
-//! Snapshots of all data of this node, from which a backup reads one consistent cut. `annulus_backup` explains the protocol.
+//! Snapshots of all of this node's data, from which a backup reads one consistent cut. `annulus_backup` explains the protocol.
 
 use super::for_peers::addressed;
 use crate::fault_injection;
@@ -16,22 +16,22 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tonic::Status;
 
-/// Maximum number of snapshots. Another one replaces the least recently used.
+/// Maximum number of snapshots. A new one evicts the least recently used.
 const SNAPSHOTS_MAX: usize = 3;
-/// How long a snapshot is retained without use, for a backup that is resumed.
+/// How long an unused snapshot is retained, so that a backup can resume.
 const IDLE_MAX: Duration = Duration::from_secs(30 * 60);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// A snapshot retains replaced data on the disk. It is dropped once less than this fraction of the disk is free above the reserve, and
-/// less than this many bytes.
+/// A snapshot retains overwritten data on disk. It is dropped once the free space above the reserve is below both
+/// 1/`FREE_PART_MIN` of the disk and `FREE_BYTES_MIN`.
 const FREE_PART_MIN: u64 = 10;
 const FREE_BYTES_MIN: u64 = 2 << 30;
 
-/// Data of this node as it was at one moment.
+/// A point-in-time view of this node's data.
 pub(super) struct Snapshot {
     pub(super) frozen: Box<dyn Frozen>,
-    /// Until when each database was flushed at that moment.
+    /// The flush cutoff of each database at that time.
     pub(super) flushed_until: Vec<u64>,
-    /// The ring at that moment, or a later one.
+    /// The ring at that time, or a later one.
     pub(super) installed: Arc<Installed>,
 }
 
@@ -45,13 +45,14 @@ pub struct Snapshots {
 
 struct Retained {
     snapshot: Arc<Snapshot>,
-    /// Whether it is known to have been taken within an unbroken pause. Only then may it be read.
+    /// Whether the snapshot is confirmed to have been taken during an uninterrupted pause. Only then may it be read.
     is_confirmed: bool,
     used_at: Instant,
 }
 
 impl Snapshot {
-    /// Has every write in the slots that was acknowledged before, as far as this node has a part in it, and of each batch all or nothing.
+    /// Takes a snapshot of a range of slots. It includes every previously acknowledged write in which this node took part, and
+    /// includes each batch either completely or not at all.
     pub(super) async fn take(
         ring: &RingState,
         replica: &Replica,
@@ -67,7 +68,7 @@ impl Snapshot {
 }
 
 impl Snapshots {
-    /// None yet.
+    /// Creates an empty set of snapshots.
     #[must_use]
     pub fn new(ring: Arc<RingState>, replica: Arc<Replica>, disk_reserve_bytes: u64) -> Arc<Self> {
         Arc::new(Self { ring, replica, disk_reserve_bytes, retained: Mutex::default() })
@@ -76,8 +77,8 @@ impl Snapshots {
     /// Executes one step of the protocol.
     ///
     /// # Errors
-    /// `ABORTED` if the pause is over or the ring has changed, `UNAVAILABLE` if a transaction is not decided within the pause,
-    /// `RESOURCE_EXHAUSTED` if the disk is nearly full, and `NOT_FOUND` for a snapshot that is not retained.
+    /// Fails with `ABORTED` if the pause has ended or the ring has changed, `UNAVAILABLE` if a transaction is not decided within
+    /// the pause, `RESOURCE_EXHAUSTED` if the disk is nearly full, and `NOT_FOUND` if the snapshot is not retained.
     pub async fn answer(self: &Arc<Self>, request: &SnapshotRequest) -> Result<SnapshotReply, Status> {
         let installed = addressed(&self.ring, &request.cluster, &request.incarnation, request.epoch).await?;
         let (id, pauses) = (request.id, &self.replica.pauses);
@@ -104,7 +105,7 @@ impl Snapshots {
         Ok(SnapshotReply {})
     }
 
-    /// A confirmed snapshot. This counts as a use.
+    /// Returns a confirmed snapshot, and marks it as used.
     pub(super) fn get(&self, id: u64) -> Result<Arc<Snapshot>, Status> {
         let mut all = self.retained.lock();
         let retained = all.get_mut(&id).filter(|retained| retained.is_confirmed);
@@ -113,13 +114,13 @@ impl Snapshots {
         Ok(retained.snapshot.clone())
     }
 
-    /// Returns once this node refuses new intents, and the outcome of those that it has accepted is decided.
+    /// Makes this node reject new intents, and waits until the outcomes of those that it has accepted are decided.
     async fn pause(&self, id: u64) -> Result<(), Status> {
         if self.is_disk_short() {
             return Err(Status::resource_exhausted("the disk is too full to retain a snapshot"));
         }
         let until = self.replica.pauses.start(id);
-        // An intent that is being accepted at this moment has to be waited for too.
+        // Also wait for any intent that is being accepted right now.
         self.replica.fence_writers();
         if fault_injection::is("cut-undrained") {
             return Ok(());

@@ -1,4 +1,4 @@
-//! Leaves of a partition that two nodes compare, and the sums by which they do.
+//! Spans of Merkle tree leaves that two nodes compare, and their checksums (*sums*).
 
 use crate::replica::Replica;
 use crate::ring_state::Installed;
@@ -9,7 +9,8 @@ use dynamo::token::Token;
 use std::ops::Range;
 use tonic::Status;
 
-/// Leaves of one partition, with the epoch since which its lists are what they are. Their number is a power of two.
+/// A range of leaves in one partition, with the epoch in which the partition's lists last changed. The number of leaves is a
+/// power of two.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Span {
     pub leaves: Range<usize>,
@@ -23,19 +24,19 @@ impl Span {
         Self { leaves: first..first + width, placement_epoch: view.placement_epoch_of(partition) }
     }
 
-    /// Cuts it into so many equal parts, a power of two, or into its leaves if these are fewer.
+    /// Splits the span into `parts` equal parts, or into single leaves if it has fewer. `parts` must be a power of two.
     pub(super) fn parts(&self, parts: usize) -> impl Iterator<Item = Self> + use<> {
         let (placement_epoch, width) = (self.placement_epoch, (self.leaves.len() / parts).max(1));
         self.leaves.clone().step_by(width).map(move |first| Self { leaves: first..first + width, placement_epoch })
     }
 
-    /// One number for what is here of it, durable or not; zero: nothing.
+    /// Returns the checksum of the local data in the span, including data that is not durable yet. Zero means that it is empty.
     pub(super) fn sum(&self, replica: &Replica) -> u64 {
         let sums = || replica.leaves().sums(self.leaves.clone());
         if sums().all(|sum| sum == 0) { 0 } else { root(sums()) }
     }
 
-    /// As it is sent, with the sums of so many parts.
+    /// Returns the message for the span, with one checksum for each of its `parts`.
     pub(super) fn message(&self, replica: &Replica, parts: usize) -> v1::Span {
         let number = |at: usize| u32::try_from(at).unwrap_or(u32::MAX);
         v1::Span {
@@ -46,7 +47,7 @@ impl Span {
         }
     }
 
-    /// What a peer asks about, if it means the lists that this node serves by.
+    /// Validates a span from a peer's request, and checks that the peer uses the same preference lists as this node.
     pub(super) fn asked(installed: &Installed, span: &v1::Span) -> Result<Self, Status> {
         let first = span.first as usize;
         let leaves = first..first.saturating_add(span.leaves as usize);
@@ -58,7 +59,7 @@ impl Span {
     }
 }
 
-/// Whether the lists of some tokens are those since that epoch.
+/// Checks that the preference lists of a token range last changed in `placement_epoch`.
 pub(super) fn check_lists(
     installed: &Installed,
     first_token: u64,
@@ -72,7 +73,7 @@ pub(super) fn check_lists(
     Err(Status::failed_precondition("the lists of a partition have changed"))
 }
 
-/// One number for what is here of some partitions, and for their lists.
+/// Returns one checksum over the local data of some partitions and the epochs of their preference lists.
 pub(super) fn sum_of_all(replica: &Replica, view: &RingView, partitions: &[u32]) -> u64 {
     let spans = partitions.iter().map(|&partition| Span::of_partition(view, partition));
     root(spans.flat_map(|span| [span.placement_epoch, span.sum(replica)]))

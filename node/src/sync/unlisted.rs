@@ -1,12 +1,13 @@
-//! What this node has of partitions that no list names it for, as after a move: those who hold them now are asked to pull it,
-//! and then it is forgotten, as far as it is still what they have confirmed.
+//! Hands over *unlisted* data: partitions that this node has data of, although it is in none of their preference lists, for
+//! example after a move. The current replicas are asked to pull the data. It is then deleted locally, unless it has changed since
+//! they confirmed it.
 //!
-//! The new holders have copied a partition from enough of the old ones that every write that w of those had is among it. But
-//! a write may have been acknowledged on the strength of a hint, and then fewer of the old list have it: what is left here
-//! can be one of the copies that the client was promised.
+//! The new replicas have copied a partition from enough of the old ones to get every write that was on w of them. But a write
+//! whose quorum included a hint is on fewer members of the old list. The leftover data here may therefore be one of the copies
+//! that the client was promised.
 //!
-//! A node that is on its way out forgets nothing: once all is confirmed it gives up its data directory as a whole. Until then
-//! others may copy from it, and it may be wanted again.
+//! A node that is leaving the ring deletes nothing: once all its data is confirmed, it releases its whole data directory. Until
+//! then, other nodes may copy from it, and it may be added back.
 
 use super::pull::Puller;
 use super::span::Span;
@@ -25,31 +26,32 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Partitions that are handed over at once.
+/// Maximum number of partitions that are handed over concurrently.
 const AT_ONCE_MAX: usize = 16;
-/// What is forgotten at once.
+/// Maximum number of items, and of bytes, that are deleted in one batch.
 const PAGE_ITEMS_MAX: usize = 128;
 const PAGE_BYTES_MAX: usize = 1 << 20;
-/// Percentage of the disk that has to be free for what is unlisted to wait until nothing is copied any more.
+/// While more than this percentage of the disk is free, unlisted data is left in place until all copying has finished.
 const WAITS_WHILE_FREE: u64 = 10;
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const TAKE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Partitions that a node has data of and that no list names it for.
+/// The task that hands over partitions that this node has data of but does not replicate.
 pub struct Unlisted {
     puller: Arc<Puller>,
-    /// What was confirmed for a node on its way out: the number of all partitions, which of them, and since when its lists
-    /// are those of then. As long as they do not change nobody writes it here. Once a holder has lost its data it does not count.
+    /// The confirmed partitions of a leaving node, as (partition count, partition, placement epoch). While a partition's lists do
+    /// not change, it receives no writes here. A confirmation no longer counts once one of the replicas has lost its data.
     confirmed: BTreeSet<(u32, u32, u64)>,
     last_failure: LastFailure,
 }
 
-/// Why partitions could not be handed over when this was tried last. That is each second, and mostly the reason is the same.
+/// The error of the last handover attempt. It is retried every second and usually fails for the same reason, which is logged only
+/// once.
 #[derive(Default)]
 struct LastFailure(Option<String>);
 
 impl LastFailure {
-    /// Whether an attempt has failed for another reason than the one before.
+    /// Whether an attempt has failed for a different reason than the previous one.
     fn is_news(&mut self, error: Option<&HandOverError>) -> bool {
         let why = error.map(|error| match error {
             HandOverError::TooFew { why, .. } => why.clone(),
@@ -61,7 +63,7 @@ impl LastFailure {
     }
 }
 
-/// Why a partition was not handed over. All of it stays.
+/// The reason why a partition was not handed over. All of its data is retained.
 #[derive(Debug, thiserror::Error)]
 enum HandOverError {
     #[error("{confirmed} of {need} replicas confirmed the data; last error: {why}")]
@@ -73,13 +75,13 @@ enum HandOverError {
 }
 
 impl Unlisted {
-    /// What a node has unlisted, none of it confirmed.
+    /// Creates the task, with no confirmed partitions.
     #[must_use]
     pub fn new(puller: Arc<Puller>) -> Self {
         Self { puller, confirmed: BTreeSet::new(), last_failure: LastFailure::default() }
     }
 
-    /// Has it pulled after each ring change, for as long as the node runs.
+    /// Hands over unlisted partitions after each ring change, until the node stops.
     pub async fn run(mut self) {
         let ring = self.puller.ring.clone();
         let mut epochs = ring.watch();
@@ -127,10 +129,11 @@ impl Unlisted {
         }
     }
 
-    /// Gives up the data directory, unless there are hints: it is emptied with them when the node starts on it again.
+    /// Releases the data directory, unless it contains hints. They would be lost, because a released directory is wiped when the
+    /// node restarts on it.
     async fn release(&self, installed: &Installed) {
         let Puller { replica, ring, .. } = &*self.puller;
-        // Hints that an earlier ring has let in may still be on their way to the disk.
+        // Hints that were accepted under an earlier ring may not have reached the disk yet.
         replica.grace_period().passed().await;
         if replica.hints.held().0 == 0
             && let Err(error) = ring.retire(installed.view.epoch()).await
@@ -139,11 +142,11 @@ impl Unlisted {
         }
     }
 
-    /// Has the holders of a partition pull what is here of it, and forgets it unless this node leaves.
+    /// Has the replicas of a partition pull its local data, and then deletes that data unless this node is leaving.
     async fn hand_over(&self, installed: &Installed, partition: u32, leaves: bool) -> Result<(), HandOverError> {
         let replica = &self.puller.replica;
         let span = Span::of_partition(&installed.view, partition);
-        // Before the holders look at it: what changes later is not confirmed.
+        // Read the checksums before the replicas pull, because later changes are not confirmed.
         let mut sums: Vec<u64> = replica.leaves().sums(span.leaves.clone()).collect();
         if !fault_injection::is(if leaves { "given-up-unhanded" } else { "leftovers-dropped-unhanded" }) {
             self.confirm(installed, partition, leaves).await?;
@@ -167,13 +170,14 @@ impl Unlisted {
                 Some((last, _)) if page.more => range.after = Some(last.clone()),
                 _ => return Ok(()),
             }
-            // Requests go first.
+            // Yield to client requests.
             tokio::task::yield_now().await;
         }
     }
 
-    /// Returns once at least w replicas have this node's data of a partition. Unless this node is leaving, so must every other replica
-    /// that is reachable and has disk space. Waiting for a full one could deadlock: it may be waiting for this node in the same way.
+    /// Waits until at least w replicas have this node's data of a partition. Unless this node is leaving, so must every other
+    /// replica that is reachable and has disk space. Waiting for a full replica could deadlock, because it may be waiting for
+    /// this node in the same way.
     async fn confirm(&self, installed: &Installed, partition: u32, leaves: bool) -> Result<(), HandOverError> {
         let holders = installed.view.placement(partition).map(|placement| placement.preference.clone());
         let holders = holders.unwrap_or_default();
@@ -196,7 +200,7 @@ impl Unlisted {
         Err(HandOverError::TooFew { confirmed, need, why })
     }
 
-    /// Has a holder pull what is here of a partition.
+    /// Asks a replica to pull this node's data of a partition.
     async fn ask(&self, installed: &Installed, partition: u32, holder: MemberIndex) -> Result<(), CallError> {
         let ring = &self.puller.ring;
         let (mut client, incarnation) = self.puller.peers.client(holder).await?;
@@ -207,21 +211,21 @@ impl Unlisted {
     }
 }
 
-/// Whether this node is on its way out.
+/// Whether this node is leaving the ring.
 fn is_leaving(installed: &Installed) -> bool {
     let me = installed.me.and_then(|me| installed.view.member(me));
     me.is_some_and(|me| me.state == MemberState::Leaving)
 }
 
-/// Whether a holder of a partition has lost its data.
+/// Whether a replica of a partition has lost its data.
 fn lacks_copies(installed: &Installed, partition: u32) -> bool {
     let placement = installed.view.placement(partition);
     let is_gone = |&holder: &MemberIndex| installed.view.ring().is_gone(holder);
     placement.is_some_and(|placement| placement.preference.iter().any(is_gone))
 }
 
-/// Whether partitions are copied from here or to here. Forgetting takes a source as much of its processor as copying does,
-/// and would hold up the newcomers.
+/// Whether partitions are being copied to or from this node. Deleting costs a source as much CPU as copying does, and would slow
+/// down the new replicas.
 fn copies(installed: &Installed) -> bool {
     let takes_part = |placement: &Placement| {
         let fills = placement.pending.as_ref().is_some_and(|pending| pending.phase == Phase::Filling);
@@ -230,17 +234,17 @@ fn copies(installed: &Installed) -> bool {
     installed.view.ring().partitions.iter().any(takes_part)
 }
 
-/// Whether what is unlisted does no harm for a while.
+/// Whether the disk has enough free space to retain unlisted data for a while.
 fn has_room(replica: &Replica) -> bool {
     replica.engine().disk().is_ok_and(|disk| disk.bytes_free > disk.bytes_total / 100 * WAITS_WHILE_FREE)
 }
 
-/// How many partitions this node has yet to hand over. None is left once the whole data directory is given up.
+/// Returns the number of partitions that this node still has to hand over. It is zero once the data directory has been released.
 pub(crate) fn left(installed: &Installed, ring: &RingState, replica: &Replica) -> usize {
     if ring.is_retired() { 0 } else { unlisted(installed, replica).len() }
 }
 
-/// Partitions with data here that name this node in neither list.
+/// Returns the partitions that have local data, although this node is in neither of their lists.
 fn unlisted(installed: &Installed, replica: &Replica) -> Vec<u32> {
     let counters = replica.counters();
     let named = |partition: u32| {
@@ -260,7 +264,7 @@ mod tests {
     use super::{HandOverError, LastFailure};
 
     #[test]
-    fn a_reason_is_told_once_and_when_it_changes() {
+    fn failure_is_logged_once_and_again_when_its_reason_changes() {
         let mut last = LastFailure::default();
         let mut fails = |confirmed: usize, why: &str| {
             last.is_news(Some(&HandOverError::TooFew { confirmed, need: 2, why: why.to_owned() }))

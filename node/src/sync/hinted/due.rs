@@ -1,8 +1,8 @@
-//! When it is worth a try to deliver the hints for a member.
+//! Decides when to retry delivering the hints for a member.
 //!
-//! Hints for a member that is away may be many, and to go through them takes long. Once that was done in vain they are left
-//! alone until something has changed that lets them be delivered; and tried now and then all the same, since not everything
-//! that can fail is seen from here.
+//! A member that is down may have many hints, and a pass over them (a *walk*) is slow. After a pass that delivers nothing, the
+//! next one waits until a change makes delivery possible. It is still retried with backoff, because not every cause of failure is
+//! visible here.
 
 use dynamo::preference::MemberIndex;
 use dynamo::ring::RingView;
@@ -11,15 +11,15 @@ use std::time::Duration;
 use tokio::time::Instant;
 use uuid::Uuid;
 
-/// After tries in vain the pause doubles until it is so many times the first one.
+/// After passes that deliver nothing, the interval doubles up to this multiple of the initial interval.
 const PAUSES_MAX: u32 = 32;
 
-/// What decides whether hints for a member can be delivered.
+/// The conditions that determine whether the hints for a member can be delivered.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct DeliveryConditions {
-    /// Partitions that it holds; hints of all others go to their holders.
+    /// The partitions that the member is a replica of. Hints for other partitions go to their current replicas.
     held: Vec<u32>,
-    /// Which of the members that its hints may go to are reached.
+    /// The reachable members among those that may receive its hints.
     reached: Vec<MemberIndex>,
 }
 
@@ -46,16 +46,16 @@ impl DeliveryConditions {
     }
 }
 
-/// How a walk over the hints for a member went.
+/// The result of one pass over the hints for a member.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Walked {
-    /// Hints that arrived, and are held no longer.
+    /// Number of hints that were delivered and deleted.
     pub(super) delivered: u64,
-    /// When the oldest of the others was written, in milliseconds since 1970.
+    /// The write time of the oldest remaining hint, in milliseconds since 1970.
     pub(super) oldest_ms: Option<u64>,
 }
 
-/// The members that hints are held for, and how the last walk over those of each went.
+/// The retry state of each member for which hints are stored.
 pub(super) struct Backoff {
     pause: Duration,
     of: BTreeMap<Uuid, Try>,
@@ -63,26 +63,26 @@ pub(super) struct Backoff {
 
 struct Try {
     under_way: bool,
-    /// How things stood when it began.
+    /// The conditions when the pass started.
     seen: DeliveryConditions,
     pause: Duration,
-    /// When the next one is due, if nothing changes.
+    /// When the next pass is due, if the conditions do not change.
     next: Instant,
     oldest_ms: Option<u64>,
 }
 
 impl Backoff {
-    /// `pause`: between two walks, if the first was not in vain.
+    /// `pause` is the interval after a pass that has delivered hints.
     pub(super) fn new(pause: Duration) -> Self {
         Self { pause, of: BTreeMap::new() }
     }
 
-    /// Forgets members that no hints are held for any more.
+    /// Forgets members that no longer have hints.
     pub(super) fn keep(&mut self, targets: &BTreeSet<Uuid>) {
         self.of.retain(|target, one| one.under_way || targets.contains(target));
     }
 
-    /// Whether a walk is to begin now. If so, it has.
+    /// Returns whether a pass is due now, and if so, marks it as started.
     pub(super) fn begin(&mut self, target: Uuid, seen: DeliveryConditions, now: Instant) -> bool {
         let (mut pause, mut oldest_ms) = (self.pause, None);
         if let Some(last) = self.of.get(&target) {
@@ -96,7 +96,7 @@ impl Backoff {
         true
     }
 
-    /// A walk that has begun is over.
+    /// Records the result of a pass.
     pub(super) fn ended(&mut self, target: Uuid, walked: Walked, now: Instant) {
         let Some(this) = self.of.get_mut(&target) else { return };
         this.under_way = false;
@@ -105,7 +105,7 @@ impl Backoff {
         this.pause = if walked.delivered > 0 { self.pause } else { (this.pause * 2).min(self.pause * PAUSES_MAX) };
     }
 
-    /// When the oldest hint was written that a walk has left where it was.
+    /// Returns the write time of the oldest hint that a pass has left undelivered.
     pub(super) fn oldest_ms(&self) -> Option<u64> {
         self.of.values().filter_map(|one| one.oldest_ms).min()
     }
@@ -125,7 +125,7 @@ mod tests {
         }
     }
 
-    /// How many walks begin within a time, each of which ends at once.
+    /// Returns how many passes start within `seconds`, if each finishes immediately.
     fn walks(
         backoff: &mut Backoff,
         now: &mut Instant,
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn hints_for_who_is_away_are_hardly_ever_looked_at() {
+    fn delivery_to_an_unreachable_member_backs_off() {
         let (mut backoff, mut now) = (Backoff::new(PAUSE), Instant::now());
         let away = seen(&[1, 2], &[]);
         let first = walks(&mut backoff, &mut now, 60, &away, IN_VAIN);
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_lets_them_be_delivered_has_them_tried_at_once_and_as_often_as_before() {
+    fn changed_conditions_trigger_delivery_and_reset_the_backoff() {
         for changed in [seen(&[1, 2], &[0]), seen(&[1], &[])] {
             let (mut backoff, mut now) = (Backoff::new(PAUSE), Instant::now());
             let _ = walks(&mut backoff, &mut now, 600, &seen(&[1, 2], &[]), IN_VAIN);
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_none_left_is_forgotten_unless_a_walk_is_under_way() {
+    fn member_without_hints_is_forgotten_unless_a_pass_is_running() {
         let (mut backoff, now) = (Backoff::new(PAUSE), Instant::now());
         assert!(backoff.begin(Uuid::nil(), seen(&[], &[]), now));
         backoff.keep(&BTreeSet::new());
