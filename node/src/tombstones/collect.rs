@@ -1,4 +1,4 @@
-//! The state that the collector's loops share, and the hash slots for which this node collects.
+//! The state that the garbage collector's loops share, and the hash slots that this node is responsible for.
 
 use super::due::DueScanner;
 use super::expiry::{Expiry, Gone, GoneKeys, Watermarks};
@@ -31,20 +31,20 @@ pub struct Collector {
     pub(super) leader: Leader,
     pub(super) view: Mutex<CollectorView>,
     pub(super) removals: Removals,
-    /// Sweeps of pages and hash fields.
+    /// Sweeps of unused pages and expired hash fields.
     pub(crate) collections: SweepQueue,
-    /// Sweeps of moves between slots. Clients wait for these, so they have a queue of their own.
+    /// Sweeps of moves between slots. Clients wait for these, so they have their own queue.
     pub(crate) moves: SweepQueue,
     /// Slots with unused pages for which no sweep is queued.
     pub(super) unswept: SlotSet,
-    /// Slots that may have pending work of which only the collector's memory knows.
+    /// Slots that may have pending work that is recorded only in the collector's memory.
     pub(super) tracked: SlotSet,
     pub(super) gone: GoneKeys,
     /// The expiries that this node has announced.
     pub(super) announced: Watermarks,
-    /// The expiries that subscribers of this node were sent, whichever node announced them.
+    /// The expiries that have been delivered to this node's subscribers, whichever node announced them.
     delivered: Watermarks,
-    /// No backup with a lower number is running, now or later.
+    /// No backup with a lower number is running or will ever run.
     pub(super) backups_ended_below: AtomicU64,
     pub(super) pause: Duration,
     pub(super) notes_max: usize,
@@ -52,16 +52,16 @@ pub struct Collector {
     disk_reserve_bytes: u64,
 }
 
-/// Counts since the node started.
+/// Garbage collection statistics since the node started.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CollectorView {
-    /// Objects of this node's partitions that were removed from all replicas.
+    /// Number of objects in this node's partitions that were removed from all replicas.
     pub collected: u64,
-    /// Keys of this node's partitions that it has found expired.
+    /// Number of keys in this node's partitions that it has found to be expired.
     pub expired: u64,
-    /// Failed attempts to remove objects.
+    /// Number of failed attempts to remove objects.
     pub failed: u64,
-    /// Why the last attempt failed; `None`: it succeeded.
+    /// The error of the last attempt, or `None` if it succeeded.
     pub blocked_by: Option<String>,
 }
 
@@ -101,36 +101,36 @@ impl Collector {
         );
     }
 
-    /// Answers a member that leads a collection.
+    /// Handles a request from the member that leads a collection.
     ///
     /// # Errors
-    /// As [`collect`].
+    /// Fails in the same cases as [`collect`].
     pub async fn answer(&self, request: &CollectRequest) -> Result<CollectReply, Status> {
         collect(&self.leader, request).await
     }
 
-    /// Waits for keys of this node's slots that have expired or were deleted. Those of a slot are in the order of their expiry.
+    /// Waits for keys in this node's slots that have expired or were deleted. Within a slot, they are in order of expiry.
     pub async fn next_gone(&self) -> Vec<Gone> {
         self.gone.take().await
     }
 
-    /// Whether this node's subscribers are to be notified of a key's expiry. True once at most for each expiry.
+    /// Whether this node's subscribers should be notified of a key's expiry. Returns true at most once for each expiry.
     pub fn should_deliver(&self, token: Token, at_ms: u64) -> bool {
         self.delivered.advance(Expiry { at_ms, token }, self.replica.now_ms())
     }
 
-    /// The number of expired keys of database 0 that cannot be removed for now, in the selected slots.
+    /// Returns the number of expired keys of database 0 in the selected slots that cannot be removed yet.
     pub fn expired_keys(&self, is_selected: impl Fn(u16) -> bool) -> u64 {
         self.removals.expired_keys(self.replica.last_flush(Database::default()), is_selected)
     }
 
-    /// Counts since the node started.
+    /// Returns the statistics since the node started.
     #[must_use]
     pub fn view(&self) -> CollectorView {
         self.view.lock().clone()
     }
 
-    /// Queues a sweep. Returns false if it is queued already, or has to be found again later.
+    /// Queues a sweep. Returns false if it is already queued, or if the queue is full and a later scan must find it again.
     pub(super) fn queue_sweep(&self, slot: u16, sweep: Sweep) -> bool {
         self.tracked.insert(slot);
         let queue = if sweep.is_of_move() { &self.moves } else { &self.collections };
@@ -140,7 +140,7 @@ impl Collector {
         })
     }
 
-    /// Has a later scan find a sweep again.
+    /// Marks a slot so that a later scan finds the sweep again.
     pub(super) fn retry_later(&self, slot: u16, sweep: &Sweep) {
         match sweep {
             Sweep::Pages(_) | Sweep::Unused { .. } => self.mark_unswept(slot),
@@ -148,13 +148,13 @@ impl Collector {
         }
     }
 
-    /// Has a slot scanned for unused pages once there is room for their sweeps.
+    /// Marks a slot to be scanned for unused pages once the sweep queue has capacity.
     pub(super) fn mark_unswept(&self, slot: u16) {
         self.tracked.insert(slot);
         self.unswept.insert(slot);
     }
 
-    /// Clears the replica's records of notes and flushed keys that are gone.
+    /// Periodically clears the replica's records of removed version-vector entries and flushed keys.
     async fn forget_removed(&self) {
         loop {
             tokio::time::sleep(self.pause).await;
@@ -165,13 +165,14 @@ impl Collector {
         }
     }
 
-    /// The disk without its reserve. `None`: its size is unknown.
+    /// Returns the disk space, with the reserve subtracted from the free bytes, or `None` if it is unknown.
     pub(super) fn spare_disk(&self) -> Option<DiskSpace> {
         let disk = self.replica.engine().disk().ok()?;
         Some(DiskSpace { bytes_free: disk.bytes_free.saturating_sub(self.disk_reserve_bytes), ..disk })
     }
 
-    /// The slots of which this node is the first reachable replica. Nodes of releases that do not finish interrupted moves are skipped.
+    /// Returns the slots for which this node is the first reachable replica. Nodes whose release does not finish interrupted
+    /// moves are skipped.
     pub(super) fn owned_slots(&self, installed: &Installed) -> OwnedSlots {
         let is_up = |member: &MemberIndex| {
             let peer = || self.leader.peers.by_index(*member);
@@ -187,7 +188,7 @@ impl Collector {
     }
 }
 
-/// The slots for which a node collects, as ascending ranges.
+/// The slots whose garbage a node collects, as ascending ranges.
 pub(super) struct OwnedSlots(pub Vec<Range<usize>>);
 
 impl OwnedSlots {
@@ -197,12 +198,13 @@ impl OwnedSlots {
     }
 }
 
-/// Whether the partition of a slot is moving to other replicas. Nothing is removed from it meanwhile.
+/// Whether the partition of a slot is moving to other replicas. Nothing is removed from it during the move.
 pub(super) fn is_moving(installed: &Installed, slot: u16) -> bool {
     installed.placement(slot_token(slot)).pending.is_some()
 }
 
-/// Marks slots with pending work as due when the collector stops. A clean stop saves due times, but not the collector's queues.
+/// Marks slots with pending work as due when the collector stops. A clean shutdown saves due times, but not the collector's
+/// queues.
 struct RescanAfterRestart<'a>(&'a Collector);
 
 impl Drop for RescanAfterRestart<'_> {

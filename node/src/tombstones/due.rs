@@ -1,4 +1,4 @@
-//! The loop that expires keys, and scans the hash slots in which something is due. It waits for no other node.
+//! The loop that expires keys, and scans the hash slots in which work is due. It never waits for another node.
 
 use super::collect::{Collector, OwnedSlots, is_moving};
 use super::expiry::{Expiring, Expiry, Gone, Schedule, Upcoming};
@@ -16,18 +16,18 @@ use dynamo::ring::LEVEL_NOTES;
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
 
-/// Maximum number of actors whose notes are removed from an object in one collection.
+/// Maximum number of actors whose version-vector entries (*notes*) are removed from an object in one collection.
 const ACTORS_MAX: usize = 256;
-/// Minimum time between two scans of a slot for work that waits for the end of a rebalance, in milliseconds.
+/// Minimum interval between scans of a slot whose work is waiting for a rebalance to finish, in milliseconds.
 const MOVING_PAUSE_MS: u64 = 10_000;
-/// Time between two scans of a slot that retains moved data for backups, in milliseconds.
+/// Interval between scans of a slot that retains moved data for backups, in milliseconds.
 const KEPT_PAUSE_MS: u64 = 5_000;
 
 pub(super) struct DueScanner<'a> {
     collector: &'a Collector,
     schedule: Schedule,
     budget: Budget,
-    /// For rescans of slots whose pages have yet to be swept.
+    /// The budget for rescanning slots whose pages have not been swept yet.
     pages_budget: Budget,
     /// For each slot with flushed keys, the number of flushes at its last scan.
     flushes_seen: BTreeMap<u16, u64>,
@@ -38,7 +38,7 @@ pub(super) struct DueScanner<'a> {
 /// The inputs of a round.
 struct Round<'a> {
     installed: &'a Installed,
-    /// Read before the due times were reset: scans see every key that was stored here and had expired by then.
+    /// Read before the due times are reset, so that scans see every key that was stored and had expired by this time.
     now_ms: u64,
 }
 
@@ -51,7 +51,7 @@ struct Found {
     /// Whether there are flushed keys, or expired keys that need no event.
     has_garbage: bool,
     upcoming: Upcoming,
-    /// The number of keys that expire, and the cost of scanning them.
+    /// The number of keys with an expiry time, and the cost of scanning them.
     expiring: i64,
     expiring_units: i64,
     pages: Pages,
@@ -94,7 +94,7 @@ impl<'a> DueScanner<'a> {
                 self.schedule.remove(slot);
                 counters.due(slot.into(), 0);
             }
-            // In a slot that is due, other keys may have expired first. Its scan finds all of them, in order.
+            // In a slot that is due, unscheduled keys may have expired earlier. Its scan finds all of them, in order.
             if counters.is_due(slot.into(), round.now_ms) {
                 continue;
             }
@@ -106,7 +106,7 @@ impl<'a> DueScanner<'a> {
         }
     }
 
-    /// Announces the keys that still expire at these times, and queues them for removal.
+    /// Announces the keys whose expiry times have not changed, and queues them for removal.
     async fn expire(&mut self, round: &Round<'_>, keys: Expiring) -> Result<(), EngineError> {
         let Collector { replica, removals, announced, gone, view, .. } = self.collector;
         for (at_ms, key) in keys {
@@ -136,9 +136,9 @@ impl<'a> DueScanner<'a> {
         if slots.is_empty() || self.budget.is_spent() {
             return;
         }
-        // A scan that is dropped before its end leaves its slot due.
+        // A scan that is dropped before it finishes leaves its slot due.
         let scans: Vec<_> = slots.into_iter().map(|slot| (slot, counters.look(slot.into()))).collect();
-        // The due times of queued writes were reset too, so the scans have to see those writes.
+        // The due times of queued writes were reset too, so the scans must see those writes.
         if replica.committer().barrier().await.is_err() {
             return;
         }
@@ -154,7 +154,8 @@ impl<'a> DueScanner<'a> {
         }
     }
 
-    /// Scans a slot, and hands its work to the schedule and the queues. `owned_objects`: about how many objects share the schedule.
+    /// Scans a slot, and passes the work that it finds to the schedule and the queues. `owned_objects` is the approximate number
+    /// of objects that share the schedule.
     async fn scan(&mut self, round: &Round<'_>, slot: u16, owned_objects: u64) -> Result<(), EngineError> {
         let collector = self.collector;
         let flushes = collector.replica.flushes();
@@ -171,7 +172,8 @@ impl<'a> DueScanner<'a> {
         if has_garbage {
             collector.removals.marked.insert(slot);
         }
-        // A flush makes all slots due. Their first scan is free, so that it does not delay other work by many rounds.
+        // A flush makes all slots due. Their first scan is not charged to the budget, so that it does not delay other work by
+        // many rounds.
         if flushed_units > 0 && self.flushes_seen.insert(slot, flushes) != Some(flushes) {
             self.budget.refund(flushed_units);
         }
@@ -213,7 +215,7 @@ impl<'a> DueScanner<'a> {
         found.pages.add(replica, &round.installed.view, item)
     }
 
-    /// Finds needless notes, expired hash fields, and the records of moves between slots.
+    /// Finds obsolete version-vector entries, expired hash fields, and the records of moves between slots.
     fn inspect_live(&mut self, round: &Round<'_>, item: &Scanned, found: &mut Found) {
         let (collector, Round { installed, now_ms }) = (self.collector, round);
         let (Scanned { key, object, .. }, slot) = (item, item.token.slot());
@@ -252,7 +254,7 @@ impl<'a> DueScanner<'a> {
         }
     }
 
-    /// Finds the unused pages again for which the queue had no room, or whose sweep failed.
+    /// Rescans slots for unused pages whose sweep failed or did not fit in the queue.
     async fn scan_unswept_slots(&mut self, installed: &Installed, owned: &OwnedSlots) {
         let Collector { unswept, collections, .. } = self.collector;
         let is_ready = |slot: &u16| owned.contains(*slot) && !is_moving(installed, *slot);
@@ -281,12 +283,12 @@ impl<'a> DueScanner<'a> {
     }
 }
 
-/// The number of replicas of a key, n. A node collects for 1/n of its objects.
+/// Returns n, the number of replicas of a key. A node collects the garbage among 1/n of its objects.
 fn replicas(installed: &Installed) -> u64 {
     installed.view.ring().partitions.first().map_or(1, |placement| placement.preference.len().max(1) as u64)
 }
 
-/// The request to remove an object's needless notes. `None`: it has none.
+/// Returns the request to remove an object's obsolete version-vector entries, or `None` if it has none.
 fn needless_notes(installed: &Installed, item: &Scanned) -> Option<DeadObject> {
     if fault_injection::is("notes-kept") {
         return None;

@@ -1,7 +1,7 @@
-//! Expiry of keys: the schedule of those that expire soon, and the bookkeeping for `expired` events.
+//! Key expiry: the schedule of keys that expire soon, and the bookkeeping for `expired` events.
 //!
-//! A scan of a hash slot schedules its next expiries, as many as fit into memory. The slot is scanned again only when a key expires
-//! that is not scheduled. So writes maintain no index, and a key is usually scanned once.
+//! A scan of a hash slot schedules as many of its next expiries as fit in memory. The slot is scanned again only when an
+//! unscheduled key expires. Writes therefore maintain no index, and a key is usually scanned only once.
 
 use bytes::{Buf, BufMut, Bytes};
 use dynamo::token::Token;
@@ -9,16 +9,16 @@ use parking_lot::Mutex;
 use std::collections::{BTreeMap, BinaryHeap};
 use tokio::sync::Notify;
 
-/// Keys that expire later than this are not scheduled yet, in milliseconds.
+/// Keys that expire more than this many milliseconds from now are not scheduled yet.
 const HORIZON_MS: u64 = 600_000;
-/// Expiries and deletions that are older than this have no event, in milliseconds.
+/// No event is published for expiries and deletions that are older than this many milliseconds.
 pub(super) const EVENT_AGE_MAX_MS: u64 = 60_000;
 /// Maximum memory for the expiries that one scan sorts, and for events that wait to be published.
 const UPCOMING_BYTES_MAX: usize = 8 << 20;
 const GONE_BYTES_MAX: usize = 8 << 20;
-/// Memory for a key in either of them, besides its bytes.
+/// Memory overhead of each key in those two buffers.
 const KEY_OVERHEAD_BYTES: usize = 64;
-/// The time and the length that precede a key in the schedule.
+/// Size of the header (expiry time and key length) before each key in the schedule.
 const HEADER_BYTES: usize = 12;
 
 /// When a key expires. The token orders keys that expire in the same millisecond.
@@ -33,7 +33,7 @@ pub(super) struct Expiry {
 pub(super) struct Upcoming {
     keys: BinaryHeap<(Expiry, Bytes)>,
     bytes: usize,
-    /// The earliest expiry that is not among them. All of `keys` are earlier.
+    /// The earliest expiry that was left out. All of `keys` are earlier.
     left_out: Option<Expiry>,
 }
 
@@ -57,22 +57,22 @@ impl Upcoming {
     }
 }
 
-/// Keys with the times at which they expire, ascending.
+/// Keys with their expiry times, in ascending order of time.
 pub(super) type Expiring = Vec<(u64, Bytes)>;
 
 /// The outcome of scheduling a slot.
 pub(super) struct Scheduled {
     /// Keys that have expired already. They are not in the schedule.
     pub expired: Expiring,
-    /// The number of keys in the schedule; zero if the previous schedule of the slot had not run out.
+    /// The number of keys in the schedule, or zero if the slot's previous schedule was not exhausted.
     pub new_keys: usize,
-    /// When the first key expires that is in neither.
+    /// The expiry time of the first key that is neither expired nor scheduled.
     pub rescan_at_ms: Option<u64>,
 }
 
 /// The next expiries of each slot. A key may have changed since it was scheduled.
 pub(super) struct Schedule {
-    /// Times, key lengths and keys, ascending by time; and the size of that buffer.
+    /// For each slot, a buffer of (time, key length, key) in ascending order of time, and the buffer's original size.
     slots: BTreeMap<u16, (Bytes, usize)>,
     bytes: usize,
     bytes_max: usize,
@@ -83,7 +83,7 @@ impl Schedule {
         Self { slots: BTreeMap::new(), bytes: 0, bytes_max }
     }
 
-    /// Replaces the schedule of a slot. `share`: the fraction of the memory that the slot may use.
+    /// Replaces the schedule of a slot. `share` is the fraction of the memory that the slot may use.
     pub fn replace(&mut self, slot: u16, upcoming: Upcoming, now_ms: u64, share: f64) -> Scheduled {
         self.take_expired(slot, now_ms);
         let had_run_out = !self.slots.contains_key(&slot);
@@ -112,12 +112,12 @@ impl Schedule {
         scheduled
     }
 
-    /// The slots with a key that has expired.
+    /// Returns the slots in which a scheduled key has expired.
     pub fn due_slots(&self, now_ms: u64) -> Vec<u16> {
         self.slots.iter().filter(|(_, (packed, _))| starts_by(packed, now_ms)).map(|(&slot, _)| slot).collect()
     }
 
-    /// Takes the keys of a slot that have expired.
+    /// Removes and returns the expired keys of a slot.
     pub fn take_expired(&mut self, slot: u16, now_ms: u64) -> Expiring {
         let mut expired = Vec::new();
         let Some((packed, _)) = self.slots.get_mut(&slot) else { return expired };
@@ -140,12 +140,12 @@ fn starts_by(packed: &[u8], now_ms: u64) -> bool {
     packed.first_chunk().is_some_and(|at_ms| u64::from_be_bytes(*at_ms) <= now_ms)
 }
 
-/// The latest expiry of each slot that has had an event.
+/// For each slot, the latest expiry for which an event was published.
 ///
-/// Every node announces the expiries of a slot in ascending order. So one watermark for each slot detects all duplicates, also when
-/// two nodes announce them, as during a failover.
+/// Every node announces the expiries of a slot in ascending order. One watermark per slot therefore detects all duplicates, even
+/// when two nodes announce them, as during a failover.
 pub(super) struct Watermarks {
-    /// Earlier expiries may have had an event before this process started.
+    /// Events for earlier expiries may have been published before this process started.
     started_ms: u64,
     slots: Mutex<BTreeMap<u16, Expiry>>,
 }
@@ -155,7 +155,7 @@ impl Watermarks {
         Self { started_ms, slots: Mutex::default() }
     }
 
-    /// Whether an expiry has yet to have its event.
+    /// Whether the event for an expiry has not been published yet.
     pub fn is_new(&self, expiry: Expiry, now_ms: u64) -> bool {
         self.is_above(self.slots.lock().get(&expiry.token.slot()), expiry, now_ms)
     }
@@ -171,7 +171,7 @@ impl Watermarks {
     }
 
     fn is_above(&self, watermark: Option<&Expiry>, expiry: Expiry, now_ms: u64) -> bool {
-        // A clock that was far ahead must not suppress events until the others have caught up with it.
+        // Ignore a watermark from a clock that was far ahead. It would suppress events until the other clocks caught up.
         let watermark = watermark.filter(|watermark| watermark.at_ms <= now_ms.saturating_add(EVENT_AGE_MAX_MS));
         let is_recent = expiry.at_ms > self.started_ms.min(now_ms).max(now_ms.saturating_sub(EVENT_AGE_MAX_MS));
         is_recent && watermark.is_none_or(|watermark| expiry > *watermark)
@@ -181,16 +181,16 @@ impl Watermarks {
 /// A key that has expired or was deleted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Gone {
-    /// The key as it is stored.
+    /// The key in its stored form.
     pub key: Bytes,
-    /// When it expired, in milliseconds since 1970; `None`: it was deleted.
+    /// When the key expired, in milliseconds since 1970, or `None` if it was deleted.
     pub expired_at_ms: Option<u64>,
 }
 
-/// Keys whose events wait to be published. Events are dropped while it is full.
+/// A queue of keys whose events wait to be published. Events are dropped while it is full.
 #[derive(Default)]
 pub(super) struct GoneKeys {
-    /// The keys, and the memory that they take.
+    /// The keys, and their memory usage.
     queue: Mutex<(Vec<Gone>, usize)>,
     filled: Notify,
 }
@@ -205,7 +205,7 @@ impl GoneKeys {
         }
     }
 
-    /// Takes all keys, once there are any.
+    /// Waits until the queue is not empty, and takes all keys.
     pub async fn take(&self) -> Vec<Gone> {
         loop {
             let (keys, _) = std::mem::take(&mut *self.queue.lock());
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slot_is_rescanned_at_the_first_expiry_that_is_not_scheduled() {
+    fn slot_is_rescanned_at_the_first_unscheduled_expiry() {
         let mut schedule = Schedule::new(4 * (HEADER_BYTES + 3));
         let first = schedule.replace(1, upcoming([400, 90, 300, 200, 100], b"key"), 100, 0.5);
         assert_eq!((times(&first.expired), first.new_keys, first.rescan_at_ms), (vec![90, 100], 2, Some(400)));
@@ -252,14 +252,14 @@ mod tests {
     }
 
     #[test]
-    fn a_scan_keeps_the_earliest_expiries_within_its_memory() {
+    fn scan_keeps_the_earliest_expiries_within_its_memory_limit() {
         let key = vec![0; UPCOMING_BYTES_MAX / 2 - KEY_OVERHEAD_BYTES];
         let scheduled = Schedule::new(0).replace(1, upcoming([50, 30, 40, 10, 45], &key), 100, 1.0);
         assert_eq!((times(&scheduled.expired), scheduled.rescan_at_ms), (vec![10, 30], Some(40)));
     }
 
     #[test]
-    fn an_expiry_has_one_event_at_most() {
+    fn expiry_produces_at_most_one_event() {
         let watermarks = Watermarks::since(1000);
         let events = [1000, 1500, 1500, 1200, 1600].map(|at_ms| watermarks.advance(at(at_ms), 2000));
         assert_eq!(events, [false, true, false, false, true]);

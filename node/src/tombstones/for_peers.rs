@@ -1,4 +1,4 @@
-//! What this node answers to the member that leads a collection; see `dynamo::collect`.
+//! Handles requests from the member that leads a garbage collection. See `dynamo::collect`.
 
 use super::lead::Leader;
 use crate::fault_injection;
@@ -17,18 +17,19 @@ use dynamo::reconcile::item_hash;
 use std::time::Duration;
 use tonic::Status;
 
-/// Most objects of one collection.
+/// Maximum number of objects in one collection.
 pub(super) const OBJECTS_MAX: usize = 1024;
-/// Number of lookups after which other tasks get a turn.
+/// Number of lookups between yields to other tasks.
 const LOOKUPS_PER_YIELD: u32 = 128;
-/// How long a peer may take to begin what it was sent.
+/// How long a peer may take to start the requests that it was sent.
 const PING_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Carries out one stage here.
+/// Executes one stage of a collection on this node.
 ///
 /// # Errors
-/// `FAILED_PRECONDITION` for another cluster, incarnation or epoch; `INVALID_ARGUMENT`; `UNAVAILABLE` when something
-/// that must be waited for does not come to an end. Nothing is removed then, but at the last stage perhaps some.
+/// Fails with `FAILED_PRECONDITION` for another cluster, incarnation or epoch, `INVALID_ARGUMENT` for a malformed request, and
+/// `UNAVAILABLE` if work that it must wait for does not finish. Nothing is removed after a failure, except possibly some objects
+/// in the last stage.
 pub(super) async fn collect(leader: &Leader, request: &CollectRequest) -> Result<CollectReply, Status> {
     let Leader { ring, replica, peers, .. } = leader;
     let installed = addressed(ring, &request.cluster, &request.incarnation, request.epoch).await?;
@@ -55,7 +56,8 @@ pub(super) async fn collect(leader: &Leader, request: &CollectRequest) -> Result
     Ok(CollectReply { refused })
 }
 
-/// Positions of the objects for which it is not so. What is said of the others is durable.
+/// Returns the positions of the objects that this node cannot confirm as removable. The local state of the confirmed ones is
+/// durable.
 async fn refused(installed: &Installed, replica: &Replica, request: &CollectRequest) -> Result<Vec<u32>, Status> {
     let hints_count = request.stage() == Stage::Check && !fault_injection::is("collected-despite-hints");
     let failed_commits = replica.after_failures().await;
@@ -84,7 +86,8 @@ async fn yield_now_and_then(position: u32) {
     }
 }
 
-/// A holder has this very object and finds it dead by its own clock; nobody else has anything of it, and nothing moves.
+/// Whether this node confirms an object as removable. A replica must have exactly this object, and consider it dead by its own
+/// clock. Any other member must have no copy. The partition must not be moving.
 fn is_so(installed: &Installed, replica: &Replica, object: &DeadObject) -> Result<bool, EngineError> {
     let token = installed.view.token(&object.key);
     let placement = installed.placement(token);
@@ -92,7 +95,8 @@ fn is_so(installed: &Installed, replica: &Replica, object: &DeadObject) -> Resul
         return Ok(false);
     }
     let storage_key = storage_key(token, &object.key);
-    // A batch that was made before the key died would bring it back; so would one that still has what notes are about.
+    // An undecided batch from before the key was deleted or expired would resurrect it. Likewise, a batch could restore a value
+    // that the version-vector entries supersede.
     let may_come_back = match (replica.undecided_object(token, &object.key), &object.notes) {
         (Ok(None), _) => false,
         (Ok(Some(written)), Some(notes)) => !has_replaced(&written, notes),
@@ -112,14 +116,16 @@ fn is_so(installed: &Installed, replica: &Replica, object: &DeadObject) -> Resul
     })
 }
 
-/// Whether these are notes of a commit record that an intent here may still need: without them, its transaction would appear aborted.
+/// Whether these are version-vector entries of a commit record that a local intent may still need. Without them, its transaction
+/// would appear aborted.
 fn is_named_by_intent(replica: &Replica, object: &DeadObject) -> bool {
     let Some(notes) = object.notes.as_ref().filter(|_| is_commit_record(&object.key)) else { return false };
     let (Ok(notes), Ok(intents)) = (Context::decode(notes), replica.intents()) else { return true };
     intents.iter().any(|intent| notes.get(intent.ballot.actor) > 0) && !fault_injection::is("forgotten-early")
 }
 
-/// Whether nothing is left here of the events of a context, and nothing can come back: a holder that has seen them takes no copy for news.
+/// Whether the local object has superseded all events in the context `notes`. They cannot return, because a replica that has seen
+/// an event ignores later copies of it.
 fn has_replaced(here: &Bytes, notes: &Bytes) -> bool {
     let notes = Context::decode(notes);
     notes.is_ok_and(|notes| Object::decode(here.clone()).is_ok_and(|here| here.has_replaced(&notes)))
@@ -129,15 +135,16 @@ fn is_same(object: &DeadObject, storage_key: &[u8], here: &[u8]) -> bool {
     item_hash(storage_key, here) == object.hash
 }
 
-/// Whether an object holds nothing and never will again. One that a clock has written which was ahead stays until its time: who has removed
-/// it would give the next write an earlier one, and lose that against whoever still has it.
+/// Whether an object is deleted or expired, and will stay so. An object with a future timestamp is retained until that time.
+/// Otherwise a replica that removed it would give the next write an earlier timestamp, and that write would lose to the object on
+/// other replicas.
 pub(super) fn is_dead(object: &Object, now_ms: u64) -> bool {
     let is_past = object.max_timestamp().is_none_or(|newest| newest < Hlc::from_wall(now_ms));
     is_past && !object.is_empty() && !object.live_at(now_ms)
 }
 
-/// Whether an object is dead, and older than the lifetime of a write. Until then a repeated write or a backdated transaction could get an
-/// earlier timestamp: see `dynamo::dating`.
+/// Whether an object is dead, and older than the lifetime of a write. Until then, a retried write or a backdated transaction
+/// could get an earlier timestamp: see `dynamo::dating`.
 pub(super) fn is_removable(replica: &Replica, object: &Object, now_ms: u64) -> bool {
     is_dead(object, now_ms) && age(object, now_ms) > replica.write_lifetime()
 }
@@ -153,19 +160,21 @@ fn is_stored_dead(replica: &Replica, key: &[u8], encoded: &Bytes) -> bool {
     object.is_ok_and(|object| replica.hides(key, &object) || is_removable(replica, &object, replica.now_ms()))
 }
 
-/// Returns when what was under way at the call has ended, and peers have begun what they were sent until then.
+/// Waits until all operations that were in flight at the call have finished, and peers have started all requests that were sent
+/// to them until then.
 async fn settle(installed: &Installed, replica: &Replica, peers: &Peers) -> Result<(), Status> {
     if fault_injection::is("collected-unsettled") {
         return Ok(());
     }
     replica.grace_period().passed().await;
-    // Requests are begun in the order in which they were sent: what is answered has everything before it behind it.
+    // Peers start requests in the order in which they were sent, so a reply to a ping proves that all earlier requests have
+    // started.
     let members = installed.view.ring().members.iter().filter(|member| installed.me != Some(member.index));
     let pings = members.map(|member| async move {
         let unavailable = |why: String| Status::unavailable(format!("{}: {why}", member.name));
         let peer = peers.by_incarnation(member.incarnation).filter(|peer| peer.is_up());
         let peer = peer.ok_or_else(|| unavailable(String::from("not connected")))?;
-        // Of nothing, by the newest lists: so what waits there for a ring has been begun, too.
+        // The ping is an empty read with the newest epoch, so that requests that wait for a ring on the peer have started too.
         let ping = peer.request(Bytes::new(), installed.view.epoch(), Operation::Read(Read::default()));
         let answer = tokio::time::timeout(PING_TIMEOUT, ping).await;
         let answer = answer.map_err(|elapsed| unavailable(elapsed.to_string()))?;

@@ -1,7 +1,8 @@
-//! Leading collections: all members are asked the same, stage by stage; see `dynamo::collect`.
+//! Leads garbage collections. A *collection* is one run of the removal protocol, in each stage of which the leader sends the same
+//! request to all members. See `dynamo::collect`.
 //!
-//! A collection costs as many messages for one key as for a thousand. So owners that find little hand it to the first member of
-//! the ring, which leads all of them through one.
+//! A collection costs as many messages for one key as for a thousand. Owners with little garbage therefore hand it to the first
+//! member of the ring, which combines their objects into one collection.
 
 use super::for_peers::{OBJECTS_MAX, collect};
 use crate::peers::{CallError, Peers, call};
@@ -24,24 +25,25 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 use tonic::{Code, Response, Status};
 
-/// A member may wait for its peers meanwhile.
+/// Timeout for one stage on a member, which may itself have to wait for its peers.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long the first member may take: its pause, and a collection or two.
+/// Timeout for objects that are handed to the first member. It covers that member's batching delay and one or two collections.
 const HANDED_OVER_TIMEOUT: Duration = Duration::from_secs(60);
-/// Bytes of keys and notes in one collection, give or take one.
+/// Maximum size of the keys and version-vector entries in one collection, unless a single object is larger.
 const KEYS_BYTES_MAX: usize = 1 << 20;
-/// Most bytes of keys that an owner hands over; with more, a collection of its own costs little for each.
+/// Maximum size of the keys that an owner hands over. With more, its own collection costs little per key.
 const HANDED_OVER_BYTES_MAX: usize = 64 << 10;
 /// Interval between checks that all members are still reachable during a removal.
 const REACH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Owners whose objects wait for the next collection.
+/// Maximum number of owners whose objects wait for the next collection.
 const HANDED_OVER_MAX: usize = 256;
-/// After work that took long there is a pause of as many times that, so that others have most of the machine, but of no more than
-/// so many of the usual pauses.
+/// The pause after a collection is `PAUSE_PER_WORK` times its duration, which leaves most of the machine to other work. It is
+/// capped at `PAUSE_LONGEST` times the normal pause.
 const PAUSE_PER_WORK: u32 = 20;
 const PAUSE_LONGEST: u32 = 5;
 
-/// Why an attempt ended early. Nothing was removed, or some holders have removed what the others will remove later.
+/// The reason why a collection failed. Either nothing was removed, or some replicas have removed objects that the others will
+/// remove later.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CollectError {
     #[error("{0} cannot be reached")]
@@ -50,7 +52,7 @@ pub(super) enum CollectError {
     Call(#[from] CallError),
 }
 
-/// What leads members through the stages.
+/// Leads the members through the stages of a collection.
 pub(super) struct Leader {
     pub ring: Arc<RingState>,
     pub replica: Arc<Replica>,
@@ -59,7 +61,7 @@ pub(super) struct Leader {
     next: Mutex<Option<mpsc::Receiver<HandedOver>>>,
 }
 
-/// Objects that an owner has found dead, with the one who waits for the positions of those that stay.
+/// Dead objects from an owner, and the channel on which it waits for the positions of those that were not removed.
 struct HandedOver {
     objects: Vec<DeadObject>,
     refused: oneshot::Sender<Result<Vec<u32>, Status>>,
@@ -71,8 +73,8 @@ impl Leader {
         Self { ring, replica, peers, waiting, next: Mutex::new(Some(next)) }
     }
 
-    /// Removes objects from all replicas, and returns for each whether it is gone. `may_wait`: a few objects may wait for those
-    /// of other owners, at the first member.
+    /// Removes objects from all replicas, and returns for each whether it was removed. With `may_wait`, a small batch may be
+    /// handed to the first member, where it waits for those of other owners.
     pub async fn remove(
         &self,
         installed: &Installed,
@@ -117,7 +119,7 @@ impl Leader {
         Ok(try_join_all(collections.collect::<Vec<_>>()).await?.concat())
     }
 
-    /// Fails if a member is unreachable: nothing can be removed then.
+    /// Fails if a member is unreachable, because nothing can be removed then.
     pub fn check_reach(&self, installed: &Installed) -> Result<(), CollectError> {
         let members = installed.view.ring().members.iter().filter(|member| installed.me != Some(member.index));
         let is_up =
@@ -126,8 +128,8 @@ impl Leader {
         away.map_or(Ok(()), |name| Err(CollectError::Away(name)))
     }
 
-    /// Has the first member collect these with what others find. Returns the positions of those that stay; `None`: it cannot take
-    /// them.
+    /// Asks the first member to collect these objects together with those of other owners. Returns the positions of the objects
+    /// that were not removed, or `None` if that member cannot accept them.
     async fn hand_over(
         &self,
         installed: &Installed,
@@ -148,7 +150,7 @@ impl Leader {
         }
     }
 
-    /// Takes objects over from an owner. Returns the positions of those that stay, once the others are gone.
+    /// Accepts objects from an owner, and waits for their collection. Returns the positions of the objects that were not removed.
     pub async fn take_over(&self, objects: Vec<DeadObject>) -> Result<Vec<u32>, Status> {
         if objects.len() > OBJECTS_MAX {
             return Err(Status::invalid_argument("too many objects"));
@@ -159,7 +161,8 @@ impl Leader {
         answer.await.unwrap_or_else(|_| Err(Status::unavailable("the node is about to end")))
     }
 
-    /// Collects what was handed over, for ever: after each first object there is a pause in which others may come.
+    /// Collects handed-over objects, forever. After the first batch arrives, it pauses so that batches from other owners can join
+    /// it.
     pub async fn lead_for_others(&self, pause_min: Duration) {
         let Some(mut next) = self.next.lock().take() else { return };
         let mut pause = pause_min;
@@ -176,7 +179,7 @@ impl Leader {
         }
     }
 
-    /// One collection for several owners.
+    /// Leads one collection for several owners.
     async fn lead_together(&self, owners: Vec<HandedOver>) {
         let Some(installed) = self.ring.load() else { return };
         let objects: Vec<DeadObject> = owners.iter().flat_map(|owner| owner.objects.clone()).collect();
@@ -189,7 +192,7 @@ impl Leader {
             let stays = |removed: &BTreeSet<usize>| {
                 (0u32..).zip(own).filter(|(_, place)| !removed.contains(place)).map(|(at, _)| at).collect()
             };
-            // The owner may have given up waiting.
+            // The owner may have stopped waiting.
             let _ = refused.send(removed.as_ref().map(stays).map_err(Clone::clone));
         }
     }
@@ -244,7 +247,7 @@ impl Leader {
     }
 }
 
-/// How many of these fit into one collection, from the first on: one at least.
+/// Returns how many of the first owners fit into one collection, which is at least one.
 fn fitting(owners: &[HandedOver]) -> usize {
     let (mut objects, mut bytes) = (0, 0);
     let fits = |owner: &&HandedOver| {
@@ -255,7 +258,7 @@ fn fitting(owners: &[HandedOver]) -> usize {
     owners.iter().take_while(fits).count().max(1)
 }
 
-/// Splits objects into the batches that fit into one collection each.
+/// Splits objects into batches that each fit into one collection.
 fn batches(mut objects: &[DeadObject]) -> impl Iterator<Item = &[DeadObject]> {
     std::iter::from_fn(move || {
         let mut bytes = 0;
@@ -272,12 +275,12 @@ fn keys_bytes(objects: &[DeadObject]) -> usize {
     objects.iter().map(object_bytes).sum()
 }
 
-/// The size of an object's key and notes.
+/// Returns the size of an object's key and version-vector entries.
 pub(super) fn object_bytes(object: &DeadObject) -> usize {
     object.key.len() + object.notes.as_ref().map_or(0, Bytes::len)
 }
 
-/// The pause after work that took so long.
+/// Returns the pause after work with the duration `took`.
 fn pause_after(took: Duration, pause_min: Duration) -> Duration {
     (took * PAUSE_PER_WORK).clamp(pause_min, pause_min * PAUSE_LONGEST)
 }
@@ -308,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn a_collection_takes_as_many_owners_as_fit() {
+    fn collection_includes_as_many_owners_as_fit() {
         let owner = |objects: usize, key_bytes: usize| HandedOver {
             objects: vec![DeadObject { key: vec![7; key_bytes].into(), hash: 0, notes: None }; objects],
             refused: oneshot::channel().0,

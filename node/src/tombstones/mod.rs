@@ -1,12 +1,15 @@
-//! Garbage collection. The first reachable replica of a hash slot collects for it, in three loops. Only the last one needs every
-//! member of the ring, and the others never wait for it:
+//! Garbage collection. The first reachable replica of a hash slot collects its garbage, in three loops. Only the last loop needs
+//! every member of the ring, and the other two never wait for it:
 //!
-//! * `due` scans the slots in which something is due, and expires keys. `expiry` has its schedule.
-//! * `sweep` runs the transactions that delete pages of collections and expired hash fields, and finish interrupted moves between slots.
-//! * `remove` removes tombstones, expired keys and flushed keys from all replicas. `lead` and `for_peers` are the two sides of its
-//!   protocol; `dynamo::collect` explains why no deleted value returns.
+//! * `due` scans the slots in which work is due, and expires keys. Its schedule is in `expiry`.
+//! * `sweep` runs transactions that delete unused pages and expired hash fields, and finish interrupted moves between slots.
+//! * `remove` removes tombstones, expired keys and flushed keys from all replicas.
 //!
-//! The queues between them are bounded. When one is full, the slot is marked and scanned again once there is room.
+//! `lead` and `for_peers` are the two sides of the removal protocol, and `dynamo::collect` explains why it never resurrects a
+//! deleted value.
+//!
+//! The queues between the loops are bounded. When one is full, the slot is marked, and is scanned again once the queue has
+//! capacity.
 
 mod collect;
 mod due;

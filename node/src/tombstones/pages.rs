@@ -1,5 +1,5 @@
-//! What a scan finds to sweep in a hash slot: pages of deleted collections, expired hash fields, and moved data that was retained for
-//! backups.
+//! The sweep work that a scan finds in a hash slot: pages of deleted collections, expired hash fields, and moved data that was
+//! retained for backups.
 
 use super::collect::{Collector, is_moving};
 use super::scan::{Budget, Scanned, units};
@@ -15,17 +15,17 @@ use dynamo::object::Object;
 use dynamo::ring::RingView;
 use std::collections::BTreeMap;
 
-/// Maximum memory for the sweeps that one scan finds, and the memory for each besides its key and its page numbers.
+/// Maximum memory for the sweeps that one scan finds, and the overhead of each sweep beyond its key and page numbers.
 const FOUND_BYTES_MAX: usize = 4 << 20;
 const SWEEP_BYTES: usize = 256;
-/// Maximum number of live collections that a scan remembers, to spare two lookups for each of their pages.
+/// Maximum number of live collections that a scan caches. The cache saves two lookups for each of their pages.
 const LIVE_MAX: usize = 65_536;
-/// Maximum number of retained moves of a slot that one sweep deletes.
+/// Maximum number of a slot's retained moves that one sweep deletes.
 const KEPT_MAX: usize = 16_384;
-/// Maximum bytes that a slot retains for backups, which hold them in memory, and the overhead of each move.
+/// Maximum number of bytes that a slot retains for backups, which load them into memory, and the overhead of each move.
 const KEPT_BYTES_MAX: usize = 64 << 20;
 const KEPT_NOTE_BYTES: usize = 256;
-/// Nothing is retained once less than this fraction of a disk is free above its reserve, and less than this many bytes.
+/// Nothing is retained once the free space above the reserve is below both 1/`FREE_PART_MIN` of the disk and `FREE_BYTES_MIN`.
 const FREE_PART_MIN: u64 = 10;
 const FREE_BYTES_MIN: u64 = 2 << 30;
 
@@ -54,15 +54,15 @@ impl Kept {
         }
     }
 
-    /// The sweeps for these moves. `page_bytes`: the pages of the moved collections. `spare`: the disk without its reserve. Once that
-    /// is full, retained data could not even be deleted.
+    /// Returns the sweeps for these moves. `page_bytes` is the size of the pages of moved collections. `spare` returns the disk
+    /// space without the reserve: if that were used up, retained data could not even be deleted.
     pub fn sweeps<F: FnOnce() -> Option<DiskSpace>>(
         self,
         page_bytes: usize,
         spare: F,
     ) -> impl Iterator<Item = Sweep> + use<F> {
         let is_free = |disk: DiskSpace| disk.bytes_free >= FREE_BYTES_MIN.min(disk.bytes_total / FREE_PART_MIN);
-        // The data of earlier backups is about to be deleted.
+        // Ignore the limit if the data of earlier backups is about to be deleted.
         let is_little = self.bytes + page_bytes <= KEPT_BYTES_MAX || !self.needless.is_empty();
         let backups =
             self.are_needed.then(|| Sweep::Backups { has_room: is_little && spare().is_none_or(is_free) });
@@ -74,9 +74,9 @@ impl Kept {
 /// The garbage in the collections of a slot.
 #[derive(Default)]
 pub(super) struct Pages {
-    /// The collections that a key names, each with whether that key holds moved data.
+    /// The collections that a key refers to, each with whether that key holds moved data.
     live: BTreeMap<u64, bool>,
-    /// The collections that no key names, as far as this node knows.
+    /// The collections that no key refers to, as far as this node knows.
     orphans: BTreeMap<u64, Orphans>,
     /// Pages that list unused pages, each with the length of its list.
     unused: Vec<(Bytes, usize)>,
@@ -110,7 +110,7 @@ impl Pages {
                 self.unused.push((item.owned_key(), item.bytes() / size_of::<u64>()));
             }
         } else if let Some(orphans) = self.orphans.get_mut(&page.tree) {
-            // Each collection gets one page at least, so that every scan makes progress.
+            // Include at least one page of each collection, so that every scan makes progress.
             if has_room || orphans.pages.is_empty() {
                 self.found_bytes += size_of::<(u64, usize)>();
                 orphans.pages.push((page.number, item.bytes()));
@@ -121,7 +121,7 @@ impl Pages {
         Ok(())
     }
 
-    /// Adds a hash with expired fields. If there is no room, its slot stays due.
+    /// Adds a hash with expired fields. If the memory limit is reached, it is skipped and its slot stays due.
     pub fn add_expired_fields(&mut self, hash: &Scanned) {
         if self.found_bytes < FOUND_BYTES_MAX {
             self.found_bytes += SWEEP_BYTES + hash.key.len();
@@ -129,7 +129,7 @@ impl Pages {
         }
     }
 
-    /// Finds out whether a key names the collection of a page.
+    /// Determines whether a key refers to the collection that a page belongs to.
     fn classify(&mut self, replica: &Replica, view: &RingView, page: PageKey) -> Result<(), EngineError> {
         let read = |key: &Bytes| {
             let stored = replica.stored(&storage_key(view.token(key), key))?;
@@ -138,7 +138,8 @@ impl Pages {
         let first = PageKey { number: 0, ..page };
         let key = read(&first.stored())?.visible(0).map(|visible| Bytes::copy_from_slice(&visible.string()));
         let object = key.as_ref().map(read).transpose()?.unwrap_or_default();
-        // An expired collection is removed like any key, by the clocks of all replicas, and its pages after that.
+        // An expired collection still counts as live. Its key is first removed like any other, by the clocks of all replicas, and
+        // only then are its pages swept.
         if object.visible(0).is_some() && named_by(&object).any(|named| named == page.tree) {
             if self.live.len() >= LIVE_MAX {
                 self.live.clear();
@@ -155,7 +156,7 @@ impl Pages {
         Ok(())
     }
 
-    /// Queues the sweeps, and rewards the budget for those that are new.
+    /// Queues the sweeps, and credits the budget for those that are new.
     pub fn queue_sweeps(self, collector: &Collector, installed: &Installed, slot: u16, budget: &mut Budget) {
         let is_moving = is_moving(installed, slot);
         if self.is_partial || (is_moving && !(self.orphans.is_empty() && self.unused.is_empty())) {
@@ -164,7 +165,7 @@ impl Pages {
         if is_moving {
             return;
         }
-        // Only the transaction finds out which pages it has to read.
+        // An estimate, because only the transaction itself knows which pages it must read.
         let page_bytes = self.bytes.min(STEP_BYTES_MAX / 8);
         let orphans =
             self.orphans.into_values().filter(|orphans| !orphans.pages.is_empty()).map(|orphans| {
@@ -190,7 +191,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn data_retained_for_backups_is_bounded_and_fills_no_disk() {
+    fn data_retained_for_backups_is_bounded_and_does_not_fill_the_disk() {
         let has_room = |moves, bytes_free| {
             let mut kept = Kept::default();
             (0..moves).for_each(|_| kept.add(Bytes::new(), true));

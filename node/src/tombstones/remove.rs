@@ -1,7 +1,7 @@
-//! The loop that removes tombstones, expired keys and flushed keys from all replicas.
+//! The loop that removes tombstones, expired keys and flushed keys from all replicas, in batches called *waves*.
 //!
-//! Removal needs every member of the ring, and a partition that is not moving. Until then this loop only counts the expired keys, so
-//! that `DBSIZE` can leave them out.
+//! Removal requires that every member of the ring is reachable, and that the partition is not moving. Until then, this loop only
+//! counts the expired keys, so that `DBSIZE` can exclude them.
 
 use super::collect::{Collector, is_moving};
 use super::expiry::{EVENT_AGE_MAX_MS, Expiry, Gone};
@@ -23,37 +23,37 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// Maximum number of objects that are removed concurrently, and bytes of their keys. A collection spends most of its time in grace
-/// periods, which concurrent collections share.
+/// Maximum number of objects in a wave, and maximum size of their keys. A wave runs concurrent collections, because a collection
+/// spends most of its time in grace periods, which they can share.
 const WAVE_OBJECTS_MAX: usize = 16 * OBJECTS_MAX;
 const WAVE_KEY_BYTES_MAX: usize = 2 << 20;
-/// Maximum cost of scanning them, so that large values are freed soon after they are found: about 128 MiB.
+/// Maximum scan cost of a wave (about 128 MiB), so that large values are freed soon after they are found.
 const WAVE_UNITS_MAX: i64 = 65_536;
-/// Waves grow while they take less than the first of these times, and shrink above the second. Small waves fall behind busy clients,
-/// because each stage waits its turn at every replica. But every replica reads each object three times, so on a slow disk or CPU the
-/// largest wave would stall the replicas and time out, and all its work would be repeated.
+/// Waves grow while they take less than the first of these times, and shrink when they take more than the second. Small waves
+/// cannot keep up with busy clients, because each stage queues at every replica. But every replica reads each object three times,
+/// so on a slow disk or CPU the largest wave would stall the replicas and time out, and all its work would be repeated.
 const WAVE_DURATION: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(22));
-/// Maximum memory for objects that wait for removal, and the memory for each besides its key.
+/// Maximum memory for objects that are queued for removal, and the overhead of each beyond its key.
 const QUEUE_BYTES_MAX: usize = 8 << 20;
 const QUEUED_OVERHEAD_BYTES: usize = 160;
 
 /// The work that waits for the [`Remover`].
 #[derive(Default)]
 pub(super) struct Removals {
-    /// Objects that need no scan, by key; and the memory that they take.
+    /// Objects that can be removed without a scan, by key, and their memory usage.
     queue: Mutex<(BTreeMap<Bytes, DeadObject>, usize)>,
-    /// Slots with expired or flushed keys that are not queued. Tombstones need no mark: the replica counts them.
+    /// Slots with expired or flushed keys that are not queued. Tombstones need no mark, because the replica counts them.
     pub marked: SlotSet,
     blocked: Mutex<BTreeMap<u16, Blocked>>,
     next_round: Notify,
 }
 
-/// A slot with garbage that cannot be removed for now, as of its last scan.
+/// The state of a slot whose garbage cannot be removed yet, as of its last scan.
 struct Blocked {
-    /// The sum of the slot's hashes. It is scanned again when that has changed.
+    /// The slot's checksum. The slot is scanned again when it changes.
     sum: u64,
     flushes: u64,
-    /// Expired keys of database 0.
+    /// Number of expired keys of database 0.
     expired: u64,
 }
 
@@ -73,7 +73,7 @@ impl Removals {
         self.next_round.notify_one();
     }
 
-    /// The expired keys in the selected blocked slots. Counts from before the latest flush are left out.
+    /// Returns the number of expired keys in the selected blocked slots. Counts from before the latest flush are excluded.
     pub fn expired_keys(&self, flushes: u64, is_selected: impl Fn(u16) -> bool) -> u64 {
         let blocked = self.blocked.lock();
         let selected = blocked.iter().filter(|(slot, blocked)| blocked.flushes == flushes && is_selected(**slot));
@@ -81,7 +81,7 @@ impl Removals {
     }
 
     fn retry_later(&self, object: &DeadObject) {
-        // The slot of an object with needless notes becomes due by itself.
+        // A slot with obsolete version-vector entries needs no mark, because it becomes due again anyway.
         if object.notes.is_none() {
             self.marked.insert(slot(&object.key));
         }
@@ -97,9 +97,9 @@ pub(super) struct Remover<'a> {
     /// The number of objects at which a wave is full.
     wave_objects: usize,
     started_ms: u64,
-    /// For each slot, the time until which deletions have had their events.
+    /// For each slot, the time up to which deletion events have been published.
     deletions_announced_ms: BTreeMap<u16, u64>,
-    /// Slots with dead objects that were too young to be removed, and when to scan them again.
+    /// Slots with dead objects that were too recent to be removed, and when to scan them again.
     postponed: BTreeMap<u16, Instant>,
 }
 
@@ -107,7 +107,7 @@ pub(super) struct Remover<'a> {
 #[derive(Default)]
 struct Wave {
     objects: Vec<DeadObject>,
-    /// The cost of scanning each.
+    /// The scan cost of each object.
     units: Vec<i64>,
     total_units: i64,
     key_bytes: usize,
@@ -121,19 +121,19 @@ impl Wave {
     }
 }
 
-/// The size of the next wave, after one of `objects` objects took a time, or failed (`None`).
+/// Returns the size of the next wave. The previous one had `objects` objects, and `took` is its duration, or `None` if it failed.
 fn next_wave_objects(current: usize, objects: usize, took: Option<Duration>) -> usize {
     let next = match took {
         Some(took) if took < WAVE_DURATION.0 => current.max(2 * objects),
         Some(took) if took < WAVE_DURATION.1 => current,
-        // A small wave is slow when it waits for those of other nodes.
+        // A small wave may be slow only because it waits for those of other nodes.
         Some(_) if objects < OBJECTS_MAX => current,
         _ => current / 2,
     };
     next.clamp(OBJECTS_MAX, WAVE_OBJECTS_MAX)
 }
 
-/// Why a round ended early.
+/// The reason why a round failed.
 #[derive(Debug, thiserror::Error)]
 enum RoundError {
     #[error(transparent)]
@@ -195,7 +195,7 @@ impl<'a> Remover<'a> {
         }
         self.budget.start_round(&mut slots);
         let sums: Vec<u64> = slots.iter().map(|&slot| replica.slot_sum(slot)).collect();
-        // The scans have to see the writes that these sums include.
+        // The scans must see the writes that these checksums include.
         if !slots.is_empty() && replica.committer().barrier().await.is_err() {
             slots.clear();
         }
@@ -212,7 +212,7 @@ impl<'a> Remover<'a> {
         if has_garbage { Ok(reach?) } else { Ok(()) }
     }
 
-    /// This node's slots with garbage, except for blocked ones that have not changed since their last scan.
+    /// Returns this node's slots with garbage, except blocked slots that have not changed since their last scan.
     fn slots_to_scan(&self, installed: &Installed, is_removable: impl Fn(u16) -> bool) -> Vec<u16> {
         let Collector { replica, removals, .. } = self.collector;
         let owned = self.collector.owned_slots(installed);
@@ -233,7 +233,8 @@ impl<'a> Remover<'a> {
         slots.into_iter().collect()
     }
 
-    /// Adds the garbage of a slot to the wave. `blocked_sum`: the slot is blocked and has this sum, so its garbage is only counted.
+    /// Adds the garbage of a slot to the wave. If `blocked_sum` is set, the slot is blocked and has this checksum, and its
+    /// garbage is only counted.
     async fn scan(
         &mut self,
         installed: &Installed,
@@ -257,7 +258,7 @@ impl<'a> Remover<'a> {
                     Some(0) => self.announce_deletion(item, deleted_after_ms, now_ms),
                     Some(at_ms) => {
                         expired += u64::from(!is_of_another(&item.key) && item.object.visible(0).is_some());
-                        // It is queued once it has had its event.
+                        // Skip the key until its `expired` event is published, which also queues it.
                         if announced.is_new(Expiry { at_ms, token: item.token }, now_ms) {
                             continue;
                         }
@@ -265,7 +266,7 @@ impl<'a> Remover<'a> {
                 }
                 match blocked_sum {
                     Some(_) => {}
-                    // A duplicate would be refused, and cause another scan.
+                    // A duplicate would be refused, which would cause another scan.
                     None if self.queued.get(&item.key).is_some_and(|queued| *queued == item.for_removal()) => {}
                     None if is_flushed || for_peers::is_removable(replica, &item.object, now_ms) => {
                         self.add(installed, item.for_removal(), units(item.bytes())).await?;
@@ -286,8 +287,8 @@ impl<'a> Remover<'a> {
         Ok(())
     }
 
-    /// The time after which deletions in a slot need an event. `None`: commands publish their own, as no node of an earlier release
-    /// serves.
+    /// Returns the time after which deletions in a slot need an event from the collector. Returns `None` if no reachable node
+    /// runs an older release, because commands then publish their own events.
     fn deletions_to_announce(&mut self, slot: u16, now_ms: u64) -> Option<u64> {
         let announced_ms = self.deletions_announced_ms.insert(slot, now_ms).unwrap_or(self.started_ms);
         let is_needed =
@@ -302,7 +303,7 @@ impl<'a> Remover<'a> {
         }
     }
 
-    /// Adds an object to the wave, and removes the wave if that is full. `units`: the cost of scanning the object.
+    /// Adds an object to the wave, and removes the wave's objects if it is full. `units` is the scan cost of the object.
     async fn add(&mut self, installed: &Installed, object: DeadObject, units: i64) -> Result<(), CollectError> {
         self.budget.reward(units);
         self.wave.key_bytes += object_bytes(&object);
@@ -318,7 +319,7 @@ impl<'a> Remover<'a> {
         if self.wave.objects.is_empty() {
             return Ok(());
         }
-        // Handing objects over saves messages but takes seconds, and more garbage waits behind a full wave.
+        // Handing objects over saves messages but takes seconds, so a full wave, which has more garbage behind it, does not wait.
         let (may_wait, started) = (!self.wave.is_full(self.wave_objects), Instant::now());
         let removed = leader.remove(installed, &self.wave.objects, may_wait).await;
         let took = removed.is_ok().then(|| started.elapsed());
@@ -330,7 +331,7 @@ impl<'a> Remover<'a> {
             if is_removed {
                 collected += u64::from(object.notes.is_none());
             } else {
-                // Garbage that stays does not pay for scans.
+                // Garbage that was not removed earns no scan budget.
                 self.budget.reward(-units);
                 removals.retry_later(object);
             }

@@ -1,4 +1,4 @@
-//! Scanning hash slots for garbage, at a cost that is proportional to the garbage found.
+//! Scans hash slots for garbage, at a cost that is proportional to the garbage found.
 
 use crate::replica::{Replica, split_storage_key};
 use crate::storage::{EngineError, ScanRange, Space};
@@ -15,18 +15,19 @@ const PAGE_ITEMS: usize = 1024;
 const PAGE_BYTES: usize = 2 << 20;
 /// Scanning an object costs one unit, plus its size divided by this.
 const UNIT_BYTES: usize = 2048;
-/// Units that a round may scan without finding any work.
+/// Number of units that a round may scan without finding any work.
 const ROUND_UNITS: i64 = 32_768;
-/// A large slot overdraws the budget. At most this many rounds are skipped to make up for it.
+/// A large slot overdraws the budget. At most this many rounds are skipped to compensate.
 const SKIPPED_ROUNDS_MAX: i64 = 4;
-/// Each unit of garbage pays for scanning this many. So garbage cannot grow much beyond this fraction of the data, at any write rate.
+/// Each unit of garbage earns this many units of scanning. At any write rate, garbage therefore cannot grow much beyond
+/// 1/`UNITS_PER_GARBAGE` of the data.
 const UNITS_PER_GARBAGE: i64 = 16;
-/// Units of work after which other tasks get a turn: about a millisecond.
+/// Units of work between yields to other tasks: about a millisecond.
 const YIELD_UNITS: i64 = 1024;
 /// Units of work for a lookup, or for the start of a scan.
 const SEEK_UNITS: i64 = 8;
 
-/// Limits the scanning of one loop, and remembers where that stopped.
+/// Limits how much one loop scans in a round, and remembers where it stopped.
 #[derive(Default)]
 pub(super) struct Budget {
     units: i64,
@@ -45,17 +46,17 @@ impl Budget {
         self.units <= 0
     }
 
-    /// Extends the round for garbage of this many units.
+    /// Adds budget to the round for garbage that cost this many units to scan.
     pub fn reward(&mut self, units: i64) {
         self.units += units * UNITS_PER_GARBAGE;
     }
 
-    /// Takes back the charge for scanning this many units.
+    /// Refunds the charge for scanning this many units.
     pub fn refund(&mut self, units: i64) {
         self.units += units;
     }
 
-    /// Yields to other tasks now and then. To be called after each lookup.
+    /// Periodically yields to other tasks. Call it after each lookup.
     pub async fn after_lookup(&mut self) {
         self.units_since_yield += SEEK_UNITS;
         if self.units_since_yield >= YIELD_UNITS {
@@ -70,7 +71,7 @@ pub(super) fn units(bytes: usize) -> i64 {
     1 + (bytes / UNIT_BYTES) as i64
 }
 
-/// An object as it is stored.
+/// A stored object that a scan has found.
 pub(super) struct Scanned {
     pub token: Token,
     pub key: Bytes,
@@ -80,7 +81,7 @@ pub(super) struct Scanned {
 }
 
 impl Scanned {
-    /// `None`: it cannot be decoded.
+    /// Decodes a stored item, or returns `None` if it is malformed.
     pub fn decode(storage_key: Bytes, encoded: Bytes) -> Option<Self> {
         let (token, key) = split_storage_key(&storage_key)?;
         Some(Self { token, key, object: Object::decode(encoded.clone()).ok()?, storage_key, encoded })
@@ -90,12 +91,12 @@ impl Scanned {
         self.encoded.len()
     }
 
-    /// A copy of the key that does not keep the engine's buffer in memory.
+    /// Returns a copy of the key, which does not keep the engine's buffer in memory.
     pub fn owned_key(&self) -> Bytes {
         Bytes::copy_from_slice(&self.key)
     }
 
-    /// Names exactly this version of the object for removal.
+    /// Returns a removal request for exactly this version of the object.
     pub fn for_removal(&self) -> DeadObject {
         DeadObject { key: self.owned_key(), hash: item_hash(&self.storage_key, &self.encoded), notes: None }
     }
@@ -115,7 +116,7 @@ impl<'a> SlotReader<'a> {
         Self { replica, range: Some(ScanRange::tokens(first, last)) }
     }
 
-    /// The next objects, which are charged to the budget. `None`: the slot has no more.
+    /// Returns the next objects and charges them to the budget, or returns `None` at the end of the slot.
     pub async fn next_page(&mut self, budget: &mut Budget) -> Result<Option<Vec<Scanned>>, EngineError> {
         let Some(range) = self.range.take() else { return Ok(None) };
         budget.after_lookup().await;
@@ -133,7 +134,7 @@ impl<'a> SlotReader<'a> {
         Ok(Some(items))
     }
 
-    /// Prefetches the keys that own these pages. The first page of a collection names its key.
+    /// Prefetches the keys that own these pages. The first page of a collection contains its key.
     async fn prefetch_owners(&self, items: &[Scanned]) {
         let pages = items.iter().filter_map(|item| PageKey::of_stored(&item.key));
         let first_pages: BTreeSet<Bytes> = pages.map(|page| PageKey { number: 0, ..page }.stored()).collect();
@@ -170,7 +171,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn garbage_extends_a_round_and_a_large_slot_skips_only_a_few() {
+    fn garbage_extends_a_round_and_a_large_slot_skips_only_a_few_rounds() {
         let mut budget = Budget { next_slot: 5, ..Budget::default() };
         let mut slots = [1, 4, 5, 9];
         budget.start_round(&mut slots);

@@ -1,5 +1,5 @@
-//! Sweeps: transactions that delete unused pages and expired hash fields, and finish moves between hash slots whose node has failed.
-//! They need a quorum of a slot's replicas, and run concurrently like the client commands that create their work.
+//! Sweeps: transactions that delete unused pages and expired hash fields, and that finish moves between hash slots after a node
+//! has failed. They need a quorum of a slot's replicas, and run concurrently, like the client commands that create their work.
 
 use super::Collector;
 use annulus_redis::collections::PageKey;
@@ -18,25 +18,25 @@ use tokio::sync::{Notify, Semaphore};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// Maximum number of pages that one transaction deletes, and their bytes: it reads them first. All concurrent sweeps of collections
-/// together read about as many bytes.
+/// Maximum number and total size of the pages that one transaction deletes. It must read them first. The size also roughly bounds
+/// the reads of all concurrent sweeps of collections.
 const STEP_PAGES_MAX: usize = 512;
 pub(super) const STEP_BYTES_MAX: usize = HELD_BYTES_MAX / 2;
 /// Maximum numbers of concurrent sweeps. A move may hold a whole collection in memory.
 const COLLECTIONS_IN_FLIGHT_MAX: usize = 64;
 const MOVES_IN_FLIGHT_MAX: usize = 4;
-/// Maximum memory of a queue, and the memory for a sweep besides its keys and page numbers.
+/// Maximum memory of a queue, and the overhead of each sweep beyond its keys and page numbers.
 const QUEUE_BYTES_MAX: usize = 4 << 20;
 const QUEUED_OVERHEAD_BYTES: usize = 256;
-/// A failed sweep of a collection delays the next one, so that a full disk or a lost quorum causes no flood of retries.
+/// Delay after a failed sweep of a collection, so that a full disk or a lost quorum does not cause a flood of retries.
 const FAILURE_PAUSE: Duration = Duration::from_secs(1);
 
-/// A piece of work that needs transactions.
+/// A unit of garbage collection work that needs transactions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Sweep {
-    /// Delete the pages of a collection that no key names.
+    /// Delete the pages of a collection that no key refers to.
     Pages(Orphans),
-    /// Delete the pages that the page `list` names as unused, about `pages` of them.
+    /// Delete the unused pages that are listed in the page `list`. `pages` is their approximate number.
     Unused { list: Bytes, pages: usize, held_bytes: usize },
     /// Delete expired fields of a hash.
     Fields { key: Bytes, held_bytes: usize },
@@ -44,16 +44,16 @@ pub(crate) enum Sweep {
     Transfer(Bytes),
     /// Delete the moves with these records, which were retained for backups that have ended.
     Kept(Vec<Bytes>),
-    /// Find out which backups have ended. Without room, nothing is retained for any backup any more.
+    /// Determine which backups have ended. If `has_room` is false, data is no longer retained for any backup.
     Backups { has_room: bool },
 }
 
-/// Pages of a collection that no key names.
+/// Pages of a collection that no key refers to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Orphans {
     /// Page zero, which holds the collection's key.
     pub first: PageKey,
-    /// That key, and the size of its present object.
+    /// The collection's key, and the size of that key's current object.
     pub key: Option<Bytes>,
     pub key_bytes: usize,
     /// The number and the size of each page.
@@ -101,7 +101,7 @@ impl Sweep {
 }
 
 impl Orphans {
-    /// The pages that each transaction deletes, with their bytes. Page zero is the last of all.
+    /// Returns the pages that each transaction deletes, with their total size. Page zero is deleted last.
     fn steps(&self) -> impl Iterator<Item = (Vec<Bytes>, usize)> {
         let others = self.pages.iter().filter(|(number, _)| *number > 0);
         let zero =
@@ -138,7 +138,7 @@ struct Queued {
 }
 
 impl SweepQueue {
-    /// Returns whether the sweep is new, or the sweep itself if the queue is full.
+    /// Queues a sweep, and returns whether it is new. If the queue is full, it returns the sweep as the error.
     pub(super) fn push(&self, slot: u16, sweep: Sweep) -> Result<bool, Sweep> {
         let (mut state, id) = (self.state.lock(), sweep.id(slot));
         if state.pending.contains(&id) {
@@ -158,7 +158,7 @@ impl SweepQueue {
         self.state.lock().bytes >= QUEUE_BYTES_MAX / 2
     }
 
-    /// Waits for the next sweep, with its slot. It counts as queued until it is [finished](Self::finish).
+    /// Waits for the next sweep, and returns it with its slot. It counts as queued until it is [finished](Self::finish).
     pub(crate) async fn next(&self) -> (u16, Sweep) {
         loop {
             if let Some(next) = self.state.lock().sweeps.pop_front() {
@@ -175,7 +175,7 @@ impl SweepQueue {
     }
 }
 
-/// Runs the collector's sweeps until `shutdown`, and then finishes the transactions that it has started.
+/// Runs the collector's sweeps until `shutdown` is cancelled, and then waits for the transactions that it has started.
 pub async fn sweep_collections(store: Arc<dyn KeyValue>, collector: Arc<Collector>, shutdown: CancellationToken) {
     let sweeper = Sweeper {
         across_slots: AcrossSlots::new(store.clone()),
@@ -192,7 +192,7 @@ pub async fn sweep_collections(store: Arc<dyn KeyValue>, collector: Arc<Collecto
 
 type SweepError = Box<dyn Error + Send + Sync>;
 
-/// What is left after a sweep.
+/// The work that remains after a sweep.
 enum Left {
     Nothing,
     /// The same sweep has to run again.
@@ -241,14 +241,14 @@ impl Sweeper {
         match sweep {
             Sweep::Pages(orphans) => {
                 for (pages, bytes) in orphans.steps() {
-                    // Naming all keys that the transaction reads saves it two round trips.
+                    // Declaring all keys that the transaction reads saves two round trips.
                     let keys = pages.iter().cloned().chain([orphans.first.stored()]).chain(orphans.key.clone());
                     self.transact(keys.collect(), sweep_program(pages), bytes + orphans.key_bytes).await?;
                 }
                 return Ok(if orphans.is_partial { Left::Rescan } else { Left::Nothing });
             }
             Sweep::Unused { list, pages, held_bytes } => {
-                // If large pages need more steps, the scan for the new tombstones finds the list again.
+                // If large pages need more steps, the scan that the new tombstones trigger finds the list again.
                 for _ in 0..pages.div_ceil(STEP_PAGES_MAX) {
                     self.transact(vec![list.clone()], sweep_program(vec![list.clone()]), *held_bytes).await?;
                 }
@@ -259,7 +259,7 @@ impl Sweeper {
                 let reply = self.transact(vec![key.clone()], program, *held_bytes).await?;
                 self.store.tell(&events_of_program(reply.clone()));
                 if has_left_fields(reply) {
-                    // Clients of the hash get half of the time.
+                    // Pause for as long as the step took, so that clients of the hash get half of the time.
                     self.pause(began.elapsed()).await;
                     return Ok(Left::Repeat);
                 }
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn a_step_has_no_more_pages_than_can_be_read_together() {
+    fn step_is_limited_by_page_count_and_size() {
         let sizes = |orphans: Orphans| orphans.steps().map(|(step, _)| step.len()).collect::<Vec<_>>();
         assert_eq!(sizes(orphans(7, 1100, 4096)), [512, 512, 76]);
         assert_eq!(sizes(orphans(7, 5, STEP_BYTES_MAX / 2)), [2, 2, 1]);
@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn the_page_that_names_the_key_is_deleted_last() {
+    fn page_that_holds_the_key_is_deleted_last() {
         let all = orphans(7, 3, 4096);
         let pages = |orphans: &Orphans| orphans.steps().flat_map(|(step, _)| step).collect::<Vec<_>>();
         assert_eq!(pages(&all).last(), Some(&all.first.stored()));
@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_queue_is_bounded_and_has_no_duplicate_of_a_running_sweep() {
+    async fn queue_is_bounded_and_rejects_duplicates_of_running_sweeps() {
         let queue = SweepQueue::default();
         let push = |tree| queue.push(1, Sweep::Pages(orphans(tree, 3, 4096))).ok();
         assert_eq!([push(0), push(0)], [Some(true), Some(false)]);
