@@ -1,4 +1,4 @@
-//! The cluster as a backup sees it.
+//! The interface through which a backup reads a cluster.
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -9,18 +9,18 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use uuid::Uuid;
 
-/// A cluster to be read. Errors say in words why something was not answered.
+/// A cluster to read from. Errors are human-readable descriptions of why a request failed.
 #[async_trait]
 pub trait Cluster: Send + Sync + 'static {
-    /// The ring in force.
+    /// Returns the current ring.
     fn ring(&self) -> Option<Arc<RingView>>;
 
-    /// What a member says of itself.
+    /// Queries a member's status.
     async fn look(&self, member: MemberIndex) -> Result<MemberStatus, String>;
 
-    /// What a member holds of some hash slots of one partition, all of it as it is now: every write that it has acknowledged
-    /// before, and of a transaction all or nothing. Refused if the member has other lists than `view` says. With the ID of a
-    /// snapshot, it is read as it was then.
+    /// Exports a member's data for some hash slots of one partition, at a single point in time. The export contains every write
+    /// that the member has acknowledged, and each transaction completely or not at all. It fails if the member's preference lists
+    /// differ from those in `view`. With a snapshot ID, it reads that snapshot instead of the current data.
     async fn export(
         &self,
         view: &RingView,
@@ -29,7 +29,7 @@ pub trait Cluster: Send + Sync + 'static {
         snapshot: Option<u64>,
     ) -> Result<Box<dyn Pages>, String>;
 
-    /// Has a member execute a step for the snapshot with this ID, which is taken in the ring `view`.
+    /// Asks a member to execute one step for the snapshot with this ID, which is taken in the ring `view`.
     async fn snapshot(
         &self,
         view: &RingView,
@@ -47,18 +47,18 @@ pub trait Cluster: Send + Sync + 'static {
     /// See [`Backups::end`](annulus_redis::Backups::end).
     async fn end_backup(&self, number: u64) -> Result<(), String>;
 
-    /// The time, in milliseconds since 1970.
+    /// Returns the current time, in milliseconds since the Unix epoch.
     fn now_ms(&self) -> u64;
 }
 
-/// A step in the life of a node's snapshot. The first three take a [`Cut`](crate::Cut), and fail if the ring has changed.
+/// A step in the lifecycle of a node's snapshot. The first three take a [`Cut`](crate::Cut), and fail if the ring has changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SnapshotStep {
-    /// Refuse new intents for a short time, and wait for the outcome of those that were accepted.
+    /// Reject new intents for a short time, and wait for the outcome of those already accepted.
     Pause,
-    /// Take the snapshot, within that pause.
+    /// Take the snapshot, during that pause.
     Take,
-    /// End the pause. Fails if it was over already.
+    /// End the pause. Fails if it has already expired.
     Confirm,
     /// Retain the snapshot for longer. Fails if it was dropped, or never confirmed.
     Renew,
@@ -66,24 +66,24 @@ pub enum SnapshotStep {
     Release,
 }
 
-/// What a member says of itself.
+/// The status that a member reports.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemberStatus {
-    /// Members that it keeps writes for, since they were away.
+    /// The members for which it stores hints.
     pub keeps_for: BTreeSet<Uuid>,
-    /// Keys of the partitions that it owns.
+    /// Number of keys in the partitions that it owns.
     pub keys_owned: u64,
-    /// Bytes that it holds.
+    /// Size of its data, in bytes.
     pub bytes: u64,
 }
 
-/// What a member holds, page by page.
+/// A member's export, read page by page.
 #[async_trait]
 pub trait Pages: Send {
-    /// The next keys, as they are stored, with their objects, in the order of the ring; `None`: that was all.
+    /// Returns the next keys in their stored form, with their objects, in ring order. Returns `None` at the end.
     async fn next_page(&mut self) -> Result<Option<Vec<(Bytes, Bytes)>>, String>;
 
-    /// The objects that these keys had at the same moment, in this order, without those that were not there. To be asked for once
-    /// there are no more pages.
+    /// Returns the objects of `keys` at the export's point in time, in the given order. Keys that did not exist are omitted. Call
+    /// it only after the last page.
     async fn get(&mut self, keys: Vec<Bytes>) -> Result<Vec<(Bytes, Bytes)>, String>;
 }

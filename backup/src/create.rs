@@ -1,4 +1,4 @@
-//! Making a backup.
+//! Takes a backup.
 
 use crate::cluster::Cluster;
 use crate::cut::{self, NO_CUT};
@@ -23,37 +23,39 @@ use tokio::sync::mpsc;
 use tokio_util::task::AbortOnDropHandle;
 use uuid::Uuid;
 
-/// What is read before its turn: spans of hash slots, and pieces of each.
+/// Read-ahead limits: the number of spans of hash slots, and the number of pieces buffered for each span.
 const SPANS_AHEAD: usize = 4;
 const PIECES_AHEAD: usize = 4;
-/// How often a backup goes on by itself after a holder was lost in the middle of a hash slot.
+/// Maximum number of consecutive attempts without progress, for example when replicas fail in the middle of a hash slot.
 const ATTEMPTS_MAX: u32 = 20;
-/// Up to this attempt, a backup that has lost its snapshots starts again with a new cut. Later ones continue without a cut, so that it ends.
+/// Up to this attempt, a backup that has lost its snapshots restarts with a new cut. Later attempts continue without a cut, so
+/// that the backup eventually completes.
 const NEW_CUT_ATTEMPT_MAX: u32 = 5;
-/// A backup whose folder was written to longer ago is left for good: one that is made completes a file every few minutes. It is not gone on
-/// with, but removed: by the next night at the latest, whose backup needs the room.
+/// A backup whose directory has not been written to for this long is abandoned, because a running one completes a file every few
+/// minutes. It is deleted instead of resumed. The limit is below a day, so that the next nightly backup can reclaim the space.
 const SILENT_MS_MAX: u64 = 12 * 3_600_000;
 
-/// How a backup is made.
+/// Options for taking a backup.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Its name; `None`: the time.
+    /// The backup's name, or `None` to use the current time.
     pub name: Option<String>,
-    /// Who makes it, such as a Job. If it has been made by the same, all is well; by another, the name is taken.
+    /// Run ID, such as a Job's UID. A complete backup with the same name is a success if it has this run ID, and otherwise a name
+    /// conflict.
     pub run: Option<String>,
-    /// Which older ones stay once it is complete.
+    /// Which older backups are retained when this one is complete.
     pub keep: Keep,
-    /// Whether data of the cluster is lost, and nobody has confirmed that.
+    /// Whether the cluster has lost data, and no administrator has confirmed the loss yet.
     pub after_loss: bool,
-    /// When that was noticed (RFC 3339), if it is known.
+    /// When the loss was detected (RFC 3339), if that is known.
     pub lost_at: Option<String>,
-    /// Bytes that are read in a second, from all members together. `None`: what the ring says of copying.
+    /// Maximum read rate from all members together. `None` uses the ring's rate limit for copying.
     pub bytes_per_second: Option<u64>,
-    /// How long members that are away are waited for.
+    /// How long to wait for unreachable members.
     pub wait_max: Duration,
-    /// Size of its files, about.
+    /// Approximate size of each file.
     pub file_bytes: u64,
-    /// Whose secret key is needed to restore it; `None`: it is not encrypted.
+    /// The public key to encrypt the backup for, or `None` for no encryption.
     pub recipient: Option<Recipient>,
 }
 
@@ -73,13 +75,14 @@ impl Default for Options {
     }
 }
 
-/// Makes a backup in a folder of its own in `to`, or goes on with one that was interrupted.
+/// Takes a backup in its own subdirectory of `to`, or resumes an interrupted one. The backup is valid only when it is complete.
 ///
-/// What was acknowledged before it began is in it; each hash slot is as it was at one moment, and of a transaction on it there is all
-/// or nothing. From data level 5 on, that holds for transactions over several slots too: see [`Cut`](crate::Cut). There is no backup until it is complete.
+/// It contains every write that was acknowledged before it started. Each hash slot is read at a single point in time, so a
+/// transaction on one slot is included completely or not at all. From data level 5 on, that also holds for transactions across
+/// slots: see [`Cut`](crate::Cut).
 ///
 /// # Errors
-/// [`Error`]; backups that were there are left as they are.
+/// Fails with [`Error`], and leaves existing backups unchanged.
 pub async fn create(
     cluster: Arc<dyn Cluster>,
     to: &Folder,
@@ -131,7 +134,7 @@ pub async fn create(
     let number = manifest.number;
     let written = match write_all(&reader, &folder, manifest, options, bytes, progress).await {
         Err(error) if error.lacks_room() => Err(without_room(&folder, &error).await),
-        // After other errors, another attempt may go on with it.
+        // After any other error, a later attempt may resume the backup, so nothing is released.
         written => Ok(written?),
     };
     under_way::end(&*cluster, number).await;
@@ -148,7 +151,7 @@ pub async fn create(
     Ok(manifest)
 }
 
-/// The message for a complete backup that guarantees less than others at the cluster's data level.
+/// Returns the message for a complete backup whose guarantees are weaker than is normal at the cluster's data level.
 fn inconsistency(cluster: &dyn Cluster, manifest: &Manifest) -> Option<&'static str> {
     if cut::is_needed(cluster) {
         manifest.cut.is_none().then_some(NO_CUT)
@@ -157,7 +160,7 @@ fn inconsistency(cluster: &dyn Cluster, manifest: &Manifest) -> Option<&'static 
     }
 }
 
-/// Has the reader read from the backup's cut. If there is none yet, or its snapshots are lost, the backup starts again with a new one.
+/// Points the reader at the backup's cut. If there is no cut yet, or its snapshots are lost, the backup restarts with a new one.
 async fn with_cut(reader: &Reader, manifest: Manifest) -> Result<Manifest, Error> {
     let is_read_without = manifest.cut.is_none() && manifest.next_slot > 0;
     if !cut::is_needed(&*reader.cluster) || is_read_without {
@@ -180,19 +183,20 @@ async fn with_cut(reader: &Reader, manifest: Manifest) -> Result<Manifest, Error
     })
 }
 
-/// Tells the data of a cluster from that of others: each draws its hash key, which stays with the volumes.
+/// Returns an ID of the cluster's data. It is derived from the hash key, which is random for each cluster and stays with its
+/// volumes.
 fn data_of(ring: &Ring) -> Uuid {
     let mut id = [0; 16];
     id.copy_from_slice(&digest(&SHA256, &ring.hash_key.0).as_ref()[..16]);
     Uuid::from_bytes(id)
 }
 
-/// Whether no program makes the backup in a folder any more, however long ago it began.
+/// Returns whether the backup in `folder` is abandoned. That depends on its last write, not on when it started.
 async fn is_left(folder: &Folder, now_ms: u64) -> Result<bool, Error> {
     Ok(now_ms.saturating_sub(folder.written_ms().await?) > SILENT_MS_MAX)
 }
 
-/// Removes what this cluster has begun and not completed, and no program goes on with: this backup may need its room.
+/// Deletes this cluster's abandoned backups, because the new backup may need their space.
 async fn remove_left(to: &Folder, cluster: Uuid, now_ms: u64) -> Result<(), Error> {
     for left in unfinished(to).await?.iter().filter(|left| left.cluster == cluster) {
         let folder = to.child(&left.name);
@@ -208,7 +212,8 @@ async fn remove_left(to: &Folder, cluster: Uuid, now_ms: u64) -> Result<(), Erro
     Ok(())
 }
 
-/// Gives up a backup for which there is no room. The next one has another name and cannot go on from it, but needs its room.
+/// Deletes a backup that ran out of space, and returns the error to report. The next backup has a different name and cannot
+/// resume this one, but needs its space.
 async fn without_room(folder: &Folder, error: &Error) -> Error {
     let left = match folder.remove_backup().await {
         Ok(()) => String::from("what was written of it is removed"),
@@ -220,7 +225,7 @@ async fn without_room(folder: &Folder, error: &Error) -> Error {
     ))
 }
 
-/// Reads and writes what is left of a cluster that holds so many bytes, and completes the backup.
+/// Reads and writes the remaining hash slots, and completes the backup. `bytes` is the size of the cluster's data.
 async fn write_all(
     reader: &Arc<Reader>,
     folder: &Folder,
@@ -241,7 +246,8 @@ async fn write_all(
     writer.finish(reader.cluster.now_ms()).await
 }
 
-/// When a holder is lost in the middle of a hash slot, or a file cannot be written, it goes on from the last file that is complete.
+/// Runs `fill`. If a replica fails in the middle of a hash slot, or a file cannot be written, resumes after the last complete
+/// file.
 async fn fill_again(
     reader: &Arc<Reader>,
     writer: &mut Writer,
@@ -268,7 +274,8 @@ async fn fill_again(
     Ok(())
 }
 
-/// A name that is a folder's everywhere. What ends in `.rdb` is a file to a restore.
+/// Checks that `name` is a valid directory name in every store. It must not end in `.rdb`, because a restore would treat it as a
+/// file.
 fn check_name(name: &str) -> Result<(), Error> {
     let fits = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
     let is_good = name.len() <= 63 && name.as_bytes().first().is_some_and(u8::is_ascii_alphanumeric);
@@ -280,8 +287,8 @@ fn check_name(name: &str) -> Result<(), Error> {
     )))
 }
 
-/// Removes what a complete backup makes needless, and no other files. Returns what a person should know of those that stay. The backup is
-/// good whatever comes of it: the error says what is left, for people.
+/// Deletes the leftover files and old backups that a complete backup makes obsolete, and no other files. Returns a message about
+/// backups that were retained beyond `keep`. An error lists what could not be deleted; the new backup is valid either way.
 async fn remove_needless(to: &Folder, newest: &Manifest, keep: Keep) -> Result<Option<String>, String> {
     let folder = to.child(&newest.name);
     folder.remove_beginnings();
@@ -314,8 +321,8 @@ async fn remove_needless(to: &Folder, newest: &Manifest, keep: Keep) -> Result<O
     Ok((!spared.is_empty()).then(|| format!("{}: {why}", spared.join(", "))))
 }
 
-/// Reads the hash slots that are left, some ahead of the writer. After a failure it reads nothing ahead: a node gives up an export that
-/// waits for long, as for a slow store, and the same would happen again.
+/// Reads the remaining hash slots, several spans ahead of the writer. After a failure it does not read ahead: a node aborts an
+/// export that is idle for long, for example behind a slow object store, and the failure would repeat.
 async fn fill(reader: &Arc<Reader>, writer: &mut Writer, bytes: u64, progress: &Progress) -> Result<(), Error> {
     let span = span_slots(bytes);
     let at_once = if writer.manifest.attempt == 0 { SPANS_AHEAD } else { 1 };
@@ -338,13 +345,13 @@ async fn fill(reader: &Arc<Reader>, writer: &mut Writer, bytes: u64, progress: &
     }
 }
 
-/// Writes files, and notes from where a backup can go on that is interrupted.
+/// Writes the files of a backup, and records the point from which an interrupted backup can resume.
 struct Writer {
     folder: Folder,
-    /// Files that are complete.
+    /// Lists the complete files.
     manifest: Manifest,
     open: Option<OpenFile>,
-    /// How many files are known in the folder, from which another attempt goes on.
+    /// Number of files recorded in `unfinished.json`, after which another attempt would resume.
     noted_files: usize,
     file_bytes: u64,
     recipient: Option<Recipient>,
@@ -352,7 +359,7 @@ struct Writer {
 
 impl Writer {
     async fn write(&mut self, piece: Piece) -> Result<(), Error> {
-        // It only tells that all before it are written.
+        // An empty piece only signals that all earlier pieces have been written.
         if piece.is_empty() {
             return Ok(());
         }
@@ -382,8 +389,9 @@ impl Writer {
         Ok(())
     }
 
-    /// All hash slots before `next` have been written. A file that is half full ends here, since a backup can go on from here. So does the one
-    /// behind a file that was full within a slot, so that both are noted.
+    /// Records that all hash slots before `next` have been written. A backup can resume only at a slot boundary, so the open file
+    /// is closed here if it is half full. It is also closed if the previous file filled up in the middle of a slot, so that both
+    /// can be recorded.
     async fn end_slots(&mut self, next: u16) -> Result<(), Error> {
         let is_behind = self.noted_files < self.manifest.files.len();
         let is_half_full = self.open.as_ref().is_some_and(|open| open.bytes() >= self.file_bytes / 2);
@@ -401,8 +409,8 @@ impl Writer {
         Ok(())
     }
 
-    /// What was noted of this backup last. If another program goes on with it, as in the place of one that seemed to be lost, this one
-    /// ends.
+    /// Reads the recorded progress of this backup. Fails if another process has resumed it, for example because this one appeared
+    /// to be dead.
     async fn noted(&self) -> Result<Manifest, Error> {
         let noted = Manifest::read_unfinished(&self.folder).await?;
         let is_own = |noted: &Manifest| (&noted.run, noted.attempt) == (&self.manifest.run, self.manifest.attempt);
@@ -410,18 +418,18 @@ impl Writer {
         noted.filter(is_own).ok_or_else(taken)
     }
 
-    /// Gives up the file that is being written.
+    /// Aborts the file that is being written.
     async fn abort(&mut self) {
         if let Some(open) = self.open.take() {
             open.abort().await;
         }
     }
 
-    /// Forgets what was written since a backup could go on last.
+    /// Rolls back to the last recorded resume point, and starts a new attempt.
     async fn go_back(&mut self, reader: &Reader) -> Result<(), Error> {
         let noted = self.noted().await?;
         let manifest = with_cut(reader, Manifest { attempt: noted.attempt + 1, ..noted }).await?;
-        // That may have taken minutes, in which another program may have resumed the backup.
+        // Taking a cut may take minutes, during which another process may have resumed the backup.
         self.noted().await?;
         self.manifest = manifest;
         self.noted_files = self.manifest.files.len();

@@ -1,12 +1,13 @@
-//! One consistent cut through a cluster: a snapshot at each node, such that each transaction is in them wholly or not at all.
+//! A consistent cut of a cluster: one snapshot on each node, such that they contain each transaction completely or not at all.
 //!
-//! 1. **Pause.** Each node refuses new intents, for a second at most, and waits for the outcome of those that it has.
-//! 2. **Take.** When enough replicas of each partition have done so, each of them takes a snapshot of all its data.
-//! 3. **Confirm.** Each ends its pause. The cut is valid if enough replicas of each partition confirm that theirs was unbroken.
+//! 1. **Pause.** Each node rejects new intents, for at most a second, and waits for the outcome of those that it has accepted.
+//! 2. **Take.** When enough replicas of each partition have paused, each of them takes a snapshot of all its data.
+//! 3. **Confirm.** Each node ends its pause. The cut is valid if enough replicas of each partition confirm that their pause was
+//!    uninterrupted.
 //!
-//! A transaction over several slots commits only after a majority of each other slot has accepted its intent, and one of that majority
-//! has paused. If it accepted the intent before its pause, the transaction was decided before any snapshot was taken. If it did so
-//! afterwards, the transaction commits after all were taken.
+//! A transaction across slots commits only after a majority of the replicas of each other slot have accepted its intent, and at
+//! least one replica of that majority has paused. If that replica accepted the intent before its pause, the transaction was
+//! decided before any snapshot was taken. If it did so afterwards, the transaction commits after all snapshots were taken.
 
 use crate::Error;
 use crate::cluster::{Cluster, SnapshotStep};
@@ -23,14 +24,16 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
 use uuid::Uuid;
 
-/// How often a cut is attempted while enough nodes answer, and the interval in which transactions catch up.
+/// Maximum number of attempts to take a cut while enough nodes respond, and the interval between them, which lets transactions
+/// catch up.
 const ATTEMPTS_MAX: u32 = 10;
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
-/// How long a step waits for the other nodes once enough have answered. Each further snapshot is one that the backup can lose.
+/// How long a step waits for the remaining nodes once enough have responded. Each extra snapshot lets the backup tolerate the
+/// loss of one.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(150);
 const RENEW_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The message of a backup that is complete without a cut.
+/// The message for a backup that completed without a cut.
 pub(crate) const NO_CUT: &str = "the backup is not one consistent cut, because the nodes could not take or retain snapshots: a transaction over several hash slots during it may be partial, and moved data may be missing";
 
 type Members = BTreeSet<MemberIndex>;
@@ -38,30 +41,30 @@ type Members = BTreeSet<MemberIndex>;
 /// The snapshots that a backup is read from.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cut {
-    /// Names the snapshots at the nodes.
+    /// Identifies the snapshots on the nodes.
     pub(crate) id: u64,
     /// Epoch of the ring in which they were taken.
     epoch: u64,
-    /// The hints that nodes had before. A snapshot does not get them later.
+    /// The hints that nodes stored before the cut. Delivering them later does not add them to a snapshot.
     pub(crate) hints: Kept,
 }
 
-/// A cut with its ring, whose lists tell which snapshots have a partition.
+/// A cut with its ring, whose preference lists determine which snapshots contain a partition.
 #[derive(Clone)]
 pub(crate) struct Snapshots {
     pub(crate) cut: Cut,
     pub(crate) view: Arc<RingView>,
 }
 
-/// Whether the cluster has atomic transactions over several slots, and its backups need a cut.
+/// Returns whether the cluster has atomic transactions across slots, in which case its backups need a cut.
 pub(crate) fn is_needed(cluster: &dyn Cluster) -> bool {
     cluster.ring().is_some_and(|view| view.ring().level >= LEVEL_ATOMIC)
 }
 
-/// Takes a cut. `None`: the nodes answer, but cannot take one, as with full disks.
+/// Takes a cut. Returns `None` if the nodes respond but cannot take one, for example because their disks are full.
 ///
 /// # Errors
-/// When too few nodes answer for too long.
+/// Fails if too few nodes respond for too long.
 pub(crate) async fn take(reader: &Reader) -> Result<Option<Snapshots>, Error> {
     for attempt in 0..ATTEMPTS_MAX {
         if attempt > 0 {
@@ -75,10 +78,10 @@ pub(crate) async fn take(reader: &Reader) -> Result<Option<Snapshots>, Error> {
     Ok(None)
 }
 
-/// The snapshots of an earlier cut. `None`: too few are left.
+/// Renews the snapshots of an earlier cut. Returns `None` if too few remain.
 ///
 /// # Errors
-/// When too few nodes answer for too long.
+/// Fails if too few nodes respond for too long.
 pub(crate) async fn resume(reader: &Reader, cut: &Cut) -> Result<Option<Snapshots>, Error> {
     let (current, _) = wait_for_members(reader).await?;
     let view = reader.snapshots().map_or(current.view, |snapshots| snapshots.view);
@@ -91,7 +94,7 @@ pub(crate) async fn resume(reader: &Reader, cut: &Cut) -> Result<Option<Snapshot
     Ok(is_intact.then_some(snapshots))
 }
 
-/// Does the work of a backup, and meanwhile has the nodes retain its snapshots.
+/// Runs `work`, and periodically renews the backup's snapshots meanwhile.
 pub(crate) async fn during<T>(reader: &Reader, work: impl Future<Output = T>) -> T {
     let renew = async {
         loop {
@@ -107,15 +110,15 @@ pub(crate) async fn during<T>(reader: &Reader, work: impl Future<Output = T>) ->
     }
 }
 
-/// Waits until enough replicas of each partition answer. Returns them, and a cut that is yet to be taken.
+/// Waits until enough replicas of each partition respond. Returns a cut that has not been taken yet, and those members.
 async fn wait_for_members(reader: &Reader) -> Result<(Snapshots, Members), Error> {
     let until = Instant::now() + reader.wait_max;
     loop {
         let view = reader.cluster.ring().ok_or_else(no_ring)?;
         let members: Members = reader.look(&view).await.into_keys().collect();
-        // They may have told of a newer ring.
+        // Querying them may have installed a newer ring.
         let view = reader.cluster.ring().unwrap_or(view);
-        // Below 2^53, which every reader of JSON represents exactly.
+        // Keep the ID below 2^53, so that every JSON parser represents it exactly.
         let id = Uuid::new_v4().as_u64_pair().1 & ((1 << 53) - 1);
         let snapshots = Snapshots { cut: Cut { id, epoch: view.epoch(), hints: reader.hints() }, view };
         if snapshots.is_enough(&members) {
@@ -135,12 +138,12 @@ async fn wait_for_members(reader: &Reader) -> Result<(Snapshots, Members), Error
 }
 
 impl Snapshots {
-    /// Has the nodes drop the snapshots. Those that do not answer do so later by themselves.
+    /// Asks the nodes to drop the snapshots. On nodes that do not respond, they expire later.
     pub(crate) async fn release(&self, cluster: &dyn Cluster) {
         self.ask_all(cluster, SnapshotStep::Release).await;
     }
 
-    /// Returns whether the cut is valid.
+    /// Executes the three steps on `asked`. Returns whether the cut is valid.
     async fn try_take(&self, cluster: &dyn Cluster, asked: Members) -> bool {
         let mut members = asked.clone();
         for step in [SnapshotStep::Pause, SnapshotStep::Take, SnapshotStep::Confirm] {
@@ -151,7 +154,7 @@ impl Snapshots {
                 return false;
             }
         }
-        // Those that were too slow need not wait for the end of their pause.
+        // Release the members that were too slow, so that they need not wait for their pause to expire.
         self.ask(cluster, &(&asked - &members), SnapshotStep::Release).await;
         true
     }
@@ -161,7 +164,7 @@ impl Snapshots {
         self.ask(cluster, &members.map(|member| member.index).collect(), step).await
     }
 
-    /// Returns the members that have executed a step.
+    /// Asks `members` to execute a step, and returns those that did.
     async fn ask(&self, cluster: &dyn Cluster, members: &Members, step: SnapshotStep) -> Members {
         let ask = |&member| async move { (member, cluster.snapshot(&self.view, member, self.cut.id, step).await) };
         let (mut answers, mut done) = (members.iter().map(ask).collect::<FuturesUnordered<_>>(), Members::new());
@@ -186,7 +189,7 @@ impl Snapshots {
         }
     }
 
-    /// Whether each partition can be read from these members. Then they also meet each majority of its replicas.
+    /// Returns whether each partition can be read from these members. If so, they also intersect every majority of its replicas.
     fn is_enough(&self, members: &Members) -> bool {
         let ring = self.view.ring();
         ring.partitions.iter().all(|placement| {

@@ -1,5 +1,6 @@
-//! Files for a public key: whoever makes backups cannot read them. They are those of the program [age](https://age-encryption.org/v1)
-//! with keys of the kind X25519. The algorithms are those of libraries; here is how the format puts them together.
+//! Public-key encryption of backup files, so that the process that writes a backup cannot read it. The files are in the
+//! [age](https://age-encryption.org/v1) format, with X25519 keys. The primitives come from libraries, and this module only
+//! combines them as the format specifies.
 
 use crate::Error;
 use base64::Engine;
@@ -16,16 +17,16 @@ use std::fmt;
 use std::io::{self, BufRead, Read};
 use x25519_dalek::{X25519_BASEPOINT_BYTES, x25519};
 
-/// The key that backups are encrypted for, and the one that restores them, in the environment.
+/// Environment variables with the public key that encrypts backups, and the private key that restores them.
 const RECIPIENT: &str = "ANNULUS_BACKUP_RECIPIENT";
 const IDENTITY: &str = "ANNULUS_BACKUP_IDENTITY";
 
 const VERSION: &str = "age-encryption.org/v1";
 const KIND: &str = "X25519";
-/// Bytes that are encrypted together, and what is added to them.
+/// Size of a plaintext chunk, and of the authentication tag that is appended to it.
 const CHUNK_BYTES: usize = 64 << 10;
 const TAG_BYTES: usize = 16;
-/// Most bytes of what comes before them.
+/// Maximum size of the header.
 const HEADER_BYTES_MAX: u64 = 64 << 10;
 const NONCE_BYTES: usize = 16;
 
@@ -33,15 +34,15 @@ const NONCE_BYTES: usize = 16;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Recipient([u8; 32]);
 
-/// A secret key, such as `AGE-SECRET-KEY-1…`.
+/// A private key, such as `AGE-SECRET-KEY-1…`.
 #[derive(Clone)]
 pub struct Identity([u8; 32]);
 
 impl Recipient {
-    /// The one in the environment, if there is one.
+    /// Reads the public key from the environment, if it is set.
     ///
     /// # Errors
-    /// [`Error::Invalid`] when it is no such key.
+    /// Fails with [`Error::Invalid`] if it is not an X25519 public key.
     pub fn of(environment: &BTreeMap<String, String>) -> Result<Option<Self>, Error> {
         Ok(key(environment, RECIPIENT, "age")?.map(Self))
     }
@@ -55,15 +56,15 @@ impl fmt::Display for Recipient {
 }
 
 impl Identity {
-    /// The one in the environment, if there is one.
+    /// Reads the private key from the environment, if it is set.
     ///
     /// # Errors
-    /// [`Error::Invalid`] when it is no such key.
+    /// Fails with [`Error::Invalid`] if it is not an X25519 private key.
     pub fn of(environment: &BTreeMap<String, String>) -> Result<Option<Self>, Error> {
         Ok(key(environment, IDENTITY, "age-secret-key-")?.map(Self))
     }
 
-    /// The public key that belongs to it.
+    /// Returns the corresponding public key.
     #[must_use]
     pub fn recipient(&self) -> Recipient {
         Recipient(x25519(self.0, X25519_BASEPOINT_BYTES))
@@ -76,7 +77,7 @@ impl fmt::Debug for Identity {
     }
 }
 
-/// The key in a variable, which may hold the whole file of `age-keygen`, with its comments.
+/// Parses the key in an environment variable, which may contain the whole output of `age-keygen`, including comments.
 fn key(environment: &BTreeMap<String, String>, variable: &str, prefix: &str) -> Result<Option<[u8; 32]>, Error> {
     let Some(text) = environment.get(variable) else { return Ok(None) };
     let mut keys = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
@@ -85,7 +86,7 @@ fn key(environment: &BTreeMap<String, String>, variable: &str, prefix: &str) -> 
     match decoded.and_then(|(_, key)| key.try_into().ok()) {
         Some(key) if others == 0 => Ok(Some(key)),
         Some(_) => Err(Error::Invalid(format!("{variable} has {} keys; it has to be one", others + 1))),
-        // What it holds may be a secret.
+        // The value may be a secret, so the error must not include it.
         None => Err(Error::Invalid(format!(
             "{variable} has to be a key of the kind X25519, as age-keygen makes it ({}1…); it is {}",
             if variable == IDENTITY { "AGE-SECRET-KEY-" } else { prefix },
@@ -94,7 +95,7 @@ fn key(environment: &BTreeMap<String, String>, variable: &str, prefix: &str) -> 
     }
 }
 
-/// Which kind of key a text is, as far as it is none that can be used here.
+/// Describes the kind of an unusable key, for an error message.
 fn kind(text: &str) -> &'static str {
     let text = text.to_ascii_lowercase();
     let begins = |beginnings: &[&str]| beginnings.iter().any(|beginning| text.starts_with(beginning));
@@ -130,13 +131,13 @@ fn cipher(key: &[u8]) -> Result<LessSafeKey, Unspecified> {
     Ok(LessSafeKey::new(UnboundKey::new(&CHACHA20_POLY1305, key)?))
 }
 
-/// What encrypts the key of a file: both sides have one of the two secrets behind it.
+/// Derives the cipher that wraps the file key. The writer and the reader can each compute `shared` from their own secret.
 fn wrapping(shared: [u8; 32], share: &[u8; 32], recipient: &Recipient) -> Result<LessSafeKey, Unspecified> {
     let salt = [share.as_slice(), recipient.0.as_slice()].concat();
     cipher(&derive(&shared, &salt, &format!("{VERSION}/{KIND}"))?)
 }
 
-/// Each chunk has a number, and the last one says so.
+/// The payload's cipher state. Each nonce contains the chunk's number and a flag that marks the last chunk.
 struct Chunks {
     key: LessSafeKey,
     next: u64,
@@ -159,12 +160,12 @@ impl Chunks {
 /// Encrypts a file.
 pub(crate) struct Encrypter {
     chunks: Chunks,
-    /// Whether it is the last chunk is not known before more comes, or the end.
+    /// Buffered plaintext. A chunk is sealed only when more data or the end arrives, which shows whether it is the last one.
     held: BytesMut,
 }
 
 impl Encrypter {
-    /// Begins a file, and returns what comes first in it.
+    /// Starts a file. Returns the encrypter and the file's header.
     pub(crate) fn begin(recipient: &Recipient) -> Result<(Self, Bytes), Error> {
         Self::try_begin(recipient).map_err(|_| Error::Invalid(format!("nothing can be encrypted for {recipient}")))
     }
@@ -183,7 +184,7 @@ impl Encrypter {
         Ok((Self { chunks: Chunks::new(&file_key, &nonce)?, held: BytesMut::new() }, first.into()))
     }
 
-    /// Takes more of the file, and returns what can be written.
+    /// Adds plaintext, and returns the ciphertext that is ready to be written.
     pub(crate) fn add(&mut self, bytes: &[u8]) -> Result<Bytes, Error> {
         self.held.extend_from_slice(bytes);
         let mut written = BytesMut::with_capacity(self.held.len() + self.held.len() / 1000);
@@ -194,7 +195,7 @@ impl Encrypter {
         Ok(written.freeze())
     }
 
-    /// Ends the file.
+    /// Finishes the file, and returns its last chunk.
     pub(crate) fn end(mut self) -> Result<Bytes, Error> {
         let last = std::mem::take(&mut self.held);
         Ok(self.seal(last, true)?.freeze())
@@ -211,7 +212,7 @@ impl Encrypter {
 /// Decrypts a file, if it is encrypted.
 pub(crate) struct Decrypted<R> {
     from: R,
-    /// `None`: it is not encrypted.
+    /// `None` if the file is not encrypted.
     chunks: Option<Chunks>,
     chunk: Bytes,
     is_at_end: bool,
@@ -222,7 +223,7 @@ fn invalid(why: &str) -> io::Error {
 }
 
 impl<R: BufRead> Decrypted<R> {
-    /// Reads what comes first.
+    /// Reads the header, if the file is encrypted.
     pub(crate) fn open(mut from: R, identity: Option<&Identity>) -> io::Result<Self> {
         let is_encrypted = from.fill_buf()?.first() == VERSION.as_bytes().first();
         let chunks = match (is_encrypted, identity) {
@@ -233,13 +234,13 @@ impl<R: BufRead> Decrypted<R> {
         Ok(Self { from, chunks, chunk: Bytes::new(), is_at_end: false })
     }
 
-    /// What it reads from.
+    /// Returns the underlying reader.
     pub(crate) fn into_inner(self) -> R {
         self.from
     }
 }
 
-/// The lines before the data, each with its end.
+/// Reads and verifies the header, whose lines must all end in a newline. Returns the cipher state for the payload.
 fn read_header(from: &mut impl BufRead, identity: &Identity) -> io::Result<Chunks> {
     let (mut header, mut file_key) = (Vec::new(), None);
     let mut lines = from.by_ref().take(HEADER_BYTES_MAX);
@@ -260,7 +261,7 @@ fn read_header(from: &mut impl BufRead, identity: &Identity) -> io::Result<Chunk
             break signature.trim_end().to_owned();
         }
         header.extend_from_slice(line.as_bytes());
-        // Only what is for other kinds of keys takes more than one line.
+        // The body of an X25519 stanza is always one line. Only stanzas for other key types have more.
         if let Some(share) = line.strip_prefix("-> X25519 ") {
             let wrapped = next_line()?;
             header.extend_from_slice(wrapped.as_bytes());
@@ -346,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_those_of_age() {
+    fn keys_use_the_age_format() {
         assert_eq!(identity(SECRET).recipient().to_string(), PUBLIC);
         let variable = |text: &str| BTreeMap::from([(RECIPIENT.to_owned(), text.to_owned())]);
         assert_eq!(Recipient::of(&variable(&format!("{PUBLIC}\n"))).unwrap(), Some(identity(SECRET).recipient()));
@@ -357,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn the_file_of_age_keygen_is_a_key_and_other_kinds_are_named() {
+    fn age_keygen_output_is_accepted_and_errors_name_unsupported_key_types() {
         let file = format!("# created: 2026-01-02T03:00:00Z\n# public key: {PUBLIC}\n{SECRET}\n");
         assert_eq!(identity(&file).recipient().to_string(), PUBLIC);
         let why = |text: &str| {
@@ -382,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn what_age_has_written_is_read_and_what_is_damaged_is_not() {
+    fn file_written_by_age_is_decrypted_and_corruption_is_detected() {
         let file = base64::engine::general_purpose::STANDARD.decode(OF_AGE).unwrap();
         assert_eq!(decrypt(&file, Some(&identity(SECRET))).unwrap(), b"what an age program has written\n");
         for at in 0..file.len() {
@@ -397,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn files_of_any_length_come_back_and_cut_ones_do_not() {
+    fn files_of_any_length_round_trip_and_truncation_is_detected() {
         for length in [0, 1, CHUNK_BYTES - 1, CHUNK_BYTES, CHUNK_BYTES + 1, 3 * CHUNK_BYTES] {
             let plain: Vec<u8> = (0..length).map(|at| (at % 251) as u8).collect();
             let (one, other) = plain.split_at(length / 3);
@@ -409,9 +410,9 @@ mod tests {
         assert_eq!(decrypt(b"\x1f\x8bnot encrypted", None).unwrap(), b"\x1f\x8bnot encrypted");
     }
 
-    /// Where there is one.
+    /// Skipped if `age` is not installed.
     #[test]
-    fn age_reads_what_is_written() {
+    fn age_decrypts_our_files() {
         let folder = tempfile::tempdir().unwrap();
         let key = folder.path().join("key");
         std::fs::write(&key, SECRET).unwrap();

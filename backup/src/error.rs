@@ -1,40 +1,40 @@
-//! Why a backup or a restore has ended early.
+//! Errors of backups and restores.
 
 use std::error::Error as _;
 use std::io;
 
-/// What object stores call a lack of room, beside the status 507.
+/// HTTP status and error codes with which object stores report that they are full.
 const FULL: [&str; 3] = ["507 Insufficient Storage", "StorageFull", "QuotaExceeded"];
-/// Requests that S3 calls bad though the next one may succeed.
+/// S3 error codes that have status 400 although a retry may succeed.
 const BAD_BY_CHANCE: [&str; 4] = ["RequestTimeout", "IncompleteBody", "BadDigest", "InvalidPart"];
 
-/// What went wrong, and whether another attempt may help.
+/// An error of a backup or restore. `is_final` distinguishes permanent from transient errors.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// It cannot be carried out as asked, today or later.
+    /// The operation is invalid, and a retry would fail too.
     #[error("{0}")]
     Invalid(String),
-    /// A file is not what was written.
+    /// A file is corrupt or missing.
     #[error("{file} is damaged: {why}")]
     Damaged {
-        /// Which, from the folder on.
+        /// The file's path.
         file: String,
         /// What is wrong with it.
         why: String,
     },
-    /// The folder or the object store did not do what it was asked.
+    /// A request to the file system or object store failed.
     #[error("{}", say(.0))]
     Store(#[from] object_store::Error),
-    /// A file was begun, and is not there. It can be written anew, whatever the store has answered.
+    /// The upload of a file failed, and the file does not exist. It can be written again, whichever error the store returned.
     #[error("a file could not be written: {}", say(.0))]
     Upload(object_store::Error),
-    /// The cluster did not do what it was asked.
+    /// A request to the cluster failed.
     #[error("{0}")]
     Cluster(String),
 }
 
 impl Error {
-    /// Whether another attempt would end in the same way.
+    /// Returns whether the error is permanent, so that a retry would fail in the same way.
     #[must_use]
     pub fn is_final(&self) -> bool {
         match self {
@@ -45,13 +45,13 @@ impl Error {
         }
     }
 
-    /// Whether there is no room for what was to be written.
+    /// Returns whether the destination is out of space.
     pub(crate) fn lacks_room(&self) -> bool {
         matches!(self, Self::Store(error) | Self::Upload(error) if lacks_room(error))
     }
 }
 
-/// Whether an object store would answer the same once more.
+/// Returns whether an error from an object store is permanent.
 pub(crate) fn is_final(error: &object_store::Error) -> bool {
     use object_store::Error as Store;
     match error {
@@ -82,12 +82,12 @@ fn causes(error: &object_store::Error) -> impl Iterator<Item = &(dyn std::error:
     std::iter::successors(error.source(), |&error| error.source())
 }
 
-/// What a store has answered, in words: without XML and JSON, and without what its client counts.
+/// Returns a human-readable message for an error from an object store, without XML, JSON or the client's retry statistics.
 pub(crate) fn say(error: &object_store::Error) -> String {
     let text = error.to_string();
     let cause = || causes(error).last().map_or_else(|| text.clone(), ToString::to_string);
-    // Such as `… Error performing PUT http://…/file?partNumber=1 in 3ms, after 2 retries, … - Server returned non-2xx status code: 403
-    // Forbidden: <?xml …`.
+    // The text looks like `… Error performing PUT http://…/file?partNumber=1 in 3ms, after 2 retries, … - Server returned non-2xx
+    // status code: 403 Forbidden: <?xml …`.
     let Some((request, answer)) =
         text.split_once("Error performing ").and_then(|(_, request)| request.split_once(" - "))
     else {
@@ -113,7 +113,7 @@ pub(crate) fn say(error: &object_store::Error) -> String {
     }
 }
 
-/// What the body of an answer says: XML of S3 and Azure, JSON of Google Cloud.
+/// Extracts the message from an error response, which is XML for S3 and Azure, and JSON for Google Cloud.
 fn explanation(body: &str) -> Option<String> {
     let element = |name: &str| {
         let (_, rest) = body.split_once(&format!("<{name}>"))?;
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_are_told_in_words() {
+    fn store_errors_are_formatted_readably() {
         let status = "Server returned non-2xx status code: ";
         for (answer, expected) in [
             (
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_would_end_in_the_same_way_is_final() {
+    fn only_permanent_errors_are_final() {
         let bad =
             |code| refused(&format!("Server returned non-2xx status code: 400 Bad Request: <Code>{code}</Code>"));
         assert!(is_final(&bad("InvalidRequest")) && !is_final(&bad("RequestTimeout")));

@@ -1,5 +1,5 @@
-//! The files of a backup: those that a Redis writes, compressed by gzip in parts of about a mebibyte. Each part has a checksum,
-//! and is used only once that has been compared.
+//! The files of a backup: Redis RDB files, compressed as a sequence of gzip members (*parts*) of about 1 MiB. Each part has a
+//! checksum, which is verified before the part is used.
 
 use crate::Error;
 use crate::encryption::{Decrypted, Encrypter, Identity, Recipient};
@@ -18,9 +18,9 @@ use std::io::{self, BufRead, Read, Write};
 use std::sync::Arc;
 use tokio::sync::mpsc;
 
-/// Bytes that are compressed together.
+/// Maximum number of bytes that are compressed into one part.
 const PART_BYTES: usize = 4 << 20;
-/// Most bytes of a part, once it is decompressed: many times what is written.
+/// Maximum decompressed size of a part when reading. It is many times the size that is written.
 const PART_BYTES_MAX: u64 = 256 << 20;
 
 /// A file that is being written.
@@ -34,7 +34,7 @@ pub(crate) struct OpenFile {
 }
 
 impl OpenFile {
-    /// Begins a file in a folder.
+    /// Creates a file in `folder`.
     pub(crate) async fn create(
         folder: &Folder,
         name: String,
@@ -50,12 +50,12 @@ impl OpenFile {
         Ok(open)
     }
 
-    /// Bytes written, compressed.
+    /// Returns the number of bytes written, after compression.
     pub(crate) fn bytes(&self) -> u64 {
         self.file.bytes
     }
 
-    /// Keys written.
+    /// Returns the number of keys written.
     pub(crate) fn keys(&self) -> u64 {
         self.file.keys
     }
@@ -68,7 +68,7 @@ impl OpenFile {
         self.append(piece).await
     }
 
-    /// A large collection is several parts.
+    /// Compresses and appends `bytes`. A large collection becomes several parts.
     async fn append(&mut self, bytes: Bytes) -> Result<(), Error> {
         for part in bytes.chunks(PART_BYTES) {
             let compressed = compressed(&[&self.first.take().unwrap_or_default(), part]);
@@ -87,7 +87,7 @@ impl OpenFile {
         self.upload.put(stored).await
     }
 
-    /// Ends the file; from now on it is there.
+    /// Completes the file, which makes it visible in the store.
     pub(crate) async fn finish(mut self) -> Result<DataFile, Error> {
         let (rdb, _) = FileWriter::begin();
         let last = std::mem::replace(&mut self.rdb, rdb).end();
@@ -101,16 +101,16 @@ impl OpenFile {
         Ok(file)
     }
 
-    /// Gives the file up.
+    /// Aborts the upload.
     pub(crate) async fn abort(self) {
         self.upload.abort().await;
     }
 }
 
-/// One part: others may follow it, as gzip has it.
+/// Compresses the slices into one gzip member. A gzip file may consist of several members.
 fn compressed(parts: &[&[u8]]) -> Bytes {
     let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
-    // Nothing written to memory fails.
+    // Writing to memory cannot fail.
     let written = parts.iter().try_for_each(|part| encoder.write_all(part));
     written.and_then(|()| encoder.finish()).unwrap_or_default().into()
 }
@@ -122,12 +122,12 @@ fn hex(bytes: &[u8]) -> String {
     })
 }
 
-/// Why a file could not be received, if so: whoever reads it hears only that it ends too early.
+/// The error that interrupted a download, if there was one. The code that parses the file sees only that it ends too early.
 #[derive(Clone, Default)]
 pub(crate) struct Failure(Arc<Mutex<Option<Error>>>);
 
 impl Failure {
-    /// The error, if the file was not received; else it is damaged, or missing.
+    /// Returns the download's error. If there was none, or the file is missing, reports the file as corrupt.
     pub(crate) fn or_damaged(&self, place: &Folder, why: String) -> Error {
         match self.0.lock().take() {
             None | Some(Error::Store(object_store::Error::NotFound { .. })) => {
@@ -138,18 +138,18 @@ impl Failure {
     }
 }
 
-/// What comes from a folder, for a thread that reads and waits.
+/// A file that is being downloaded, as a blocking reader.
 pub(crate) struct Received {
     parts: mpsc::Receiver<Result<Bytes, Error>>,
     part: Bytes,
-    /// Of everything received.
+    /// Checksum of all bytes received so far. `bytes` is their number.
     sha: Context,
     bytes: u64,
     failure: Failure,
 }
 
 impl Received {
-    /// Has a file be received, some MiB ahead of the thread that reads. It ends with the result.
+    /// Starts to download a file, a few MiB ahead of the reading thread. The download stops when the result is dropped.
     pub(crate) fn of(parts: impl Stream<Item = Result<Bytes, Error>> + Send + 'static) -> Self {
         let (sender, receiver) = mpsc::channel(1);
         tokio::spawn(async move {
@@ -165,12 +165,12 @@ impl Received {
         Self { parts: receiver, part, sha: Context::new(&SHA256), bytes: 0, failure }
     }
 
-    /// Where it is told why it could not go on.
+    /// Returns a handle to the download's error.
     pub(crate) fn failure(&self) -> Failure {
         self.failure.clone()
     }
 
-    /// Whether what was received, which has to be all, is what was written.
+    /// Checks the size and checksum against the manifest. The whole file must have been read.
     pub(crate) fn check(self, file: &DataFile) -> Result<(), String> {
         if self.bytes != file.bytes {
             return Err(format!("it has {} bytes instead of {}", self.bytes, file.bytes));
@@ -211,7 +211,8 @@ impl Read for Received {
     }
 }
 
-/// Has a file of a backup read as it was before it was compressed and encrypted, and compares all of it with what was written.
+/// Passes the decrypted and decompressed contents of a backup file to `read`, and then verifies the whole file against the
+/// manifest.
 pub(crate) fn read_whole<T>(
     received: Received,
     identity: Option<&Identity>,
@@ -224,7 +225,7 @@ pub(crate) fn read_whole<T>(
     verified.into_inner().into_inner().check(file).map(|()| read)
 }
 
-/// Decompresses, and hands out a part only once its checksum was compared.
+/// Decompresses a file, and yields each part only after verifying its checksum.
 struct Verified<R> {
     from: R,
     part: Bytes,
@@ -235,7 +236,7 @@ impl<R: BufRead> Verified<R> {
         Self { from, part: Bytes::new() }
     }
 
-    /// What it reads from.
+    /// Returns the underlying reader.
     fn into_inner(self) -> R {
         self.from
     }
@@ -270,7 +271,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_a_file_that_is_missing_or_was_received_is_damaged() {
+    async fn missing_file_counts_as_corrupt_but_failed_download_does_not() {
         let place = Folder::open("file:///nowhere", &std::collections::BTreeMap::new()).unwrap();
         let (path, source) = (String::new, || "refused".into());
         for (error, is_damage) in [
@@ -289,11 +290,11 @@ mod tests {
     }
 
     #[test]
-    fn parts_come_out_as_they_went_in_and_damaged_ones_not_at_all() {
+    fn parts_round_trip_and_corrupt_parts_are_never_returned() {
         let parts = [compressed(&[b"first", b" part"]), compressed(&[b""]), compressed(&[&[7; 100_000]])];
         let whole = parts.concat();
         assert_eq!(read(&whole).unwrap(), [&b"first part"[..], &[7; 100_000]].concat());
-        // Behind the first part, whose header says nothing that matters.
+        // Corrupt each byte after the first part. A change to a gzip header may be harmless.
         for at in parts[0].len()..whole.len() {
             let mut damaged = whole.clone();
             damaged[at] ^= 0x10;

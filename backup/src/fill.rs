@@ -1,4 +1,4 @@
-//! Writes the keys of files into a cluster.
+//! Writes the keys from RDB files into a cluster.
 
 use crate::encryption::Identity;
 use crate::file::{Received, read_whole};
@@ -20,14 +20,14 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-/// Keys that are written at once, and their bytes in KiB.
+/// Maximum number of concurrent writes, and their maximum total size in KiB.
 const AT_ONCE_MAX: usize = 256;
 const AT_ONCE_KIB_MAX: u32 = 32 << 10;
-/// How long a key is tried that the cluster does not take.
+/// How long a failing write is retried.
 const PUT_MAX: Duration = Duration::from_secs(120);
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
-/// Keys that are named in the log since they cannot be stored; others are counted.
+/// Maximum number of keys that are logged by name because they cannot be stored in full. Further keys are only counted.
 const NAMED_MAX: u64 = 1000;
 
 /// Writes keys into a cluster.
@@ -40,21 +40,21 @@ pub(crate) struct Filler {
     pub(crate) progress: Progress,
 }
 
-/// What becomes of what a cluster holds under a key that is written.
+/// How a write treats an existing value of its key.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum There {
     Replaced,
     Kept,
-    /// It is replaced if it is different. Of a large collection, only what differs is written.
+    /// The value is replaced if it differs. For a large collection, only the differences are written.
     Compared,
 }
 
-/// Makes a cluster equal to a backup, file after file.
+/// Synchronizes a non-empty cluster with a backup, one file at a time.
 pub(crate) struct Equalizer {
     present: Present,
-    /// So many hash slots at most a key may come behind one of a higher hash slot.
+    /// Maximum number of hash slots by which keys in the backup can be out of order.
     span_slots: u16,
-    /// Of all hash slots before this one, the cluster holds no key that the backup lacks.
+    /// In all hash slots below this one, the keys that the backup lacks have been deleted from the cluster.
     next: u16,
     libraries: Vec<Bytes>,
 }
@@ -66,8 +66,8 @@ impl Equalizer {
 }
 
 impl Filler {
-    /// Writes the keys of a file of so many bytes: `file` tells what it has to be, if it is one of a backup. `equal`: what the cluster
-    /// holds already is compared with them.
+    /// Restores the keys from the file at `place`, whose size is `bytes`. `file` is its manifest entry, if it belongs to a
+    /// backup. With `equal`, the keys are compared with those already in the cluster.
     pub(crate) async fn restore_file(
         &self,
         place: &Folder,
@@ -98,7 +98,8 @@ impl Filler {
                 Some(equal) => {
                     let complete = (key_of(&item).slot() + 1).saturating_sub(equal.span_slots);
                     if complete >= equal.next + equal.span_slots {
-                        // Large collections are written under another name first, which is not to be taken for a key of the cluster.
+                        // Wait for in-flight writes. A large collection is first written under a temporary key, which must not be
+                        // deleted as a key that the backup lacks.
                         all_joined(&mut writing).await?;
                         self.delete_missing(equal, complete).await?;
                     }
@@ -121,16 +122,17 @@ impl Filler {
         let read = reading.await.map_err(cluster_error)?;
         let libraries = read.map_err(|why| failure.or_damaged(place, why))?;
         match equal {
-            // All together, once all files were read.
+            // Libraries are synchronized together, after all files have been read.
             Some(equal) => equal.libraries.extend(libraries),
-            // They are not among the keys that were chosen.
+            // A key pattern selects no libraries.
             None if self.keys.is_some() || libraries.is_empty() => {}
             None => self.put_libraries(&libraries).await?,
         }
         Ok(())
     }
 
-    /// Deletes what the cluster holds and a backup lacks of which all files were written.
+    /// Deletes the keys that the backup lacks from the cluster, and synchronizes the function libraries. Call it after all files
+    /// are restored.
     pub(crate) async fn end(&self, mut equal: Equalizer) -> Result<(), Error> {
         self.delete_missing(&mut equal, SLOTS).await?;
         let (mut there, mut wanted) = (std::mem::take(&mut equal.present.libraries), equal.libraries);
@@ -143,7 +145,7 @@ impl Filler {
         if wanted.is_empty() { Ok(()) } else { self.put_libraries(&wanted).await }
     }
 
-    /// The same of all hash slots before one.
+    /// Deletes the keys that the backup lacks from all hash slots below `end`.
     async fn delete_missing(&self, equal: &mut Equalizer, end: u16) -> Result<(), Error> {
         let missing = equal.present.take_before(end).await?;
         let deletes = missing.iter().map(|key| async {
@@ -179,7 +181,8 @@ fn joined(ended: Option<Result<Result<(), Error>, tokio::task::JoinError>>) -> R
     ended.map_or(Ok(()), |ended| ended.map_err(cluster_error)?)
 }
 
-/// Where a thread that reads hands out items. Each takes its part of the room until it is written.
+/// The channel through which the reading thread passes on items. Each item holds its share of the memory budget until it is
+/// written.
 struct Outlet {
     items: mpsc::Sender<(Item, OwnedSemaphorePermit)>,
     room: Arc<Semaphore>,
@@ -187,14 +190,14 @@ struct Outlet {
 }
 
 impl Outlet {
-    /// One in the runtime that this is called in, and what comes out of it.
+    /// Creates an outlet in the current runtime, and its receiver.
     fn new() -> (Self, mpsc::Receiver<(Item, OwnedSemaphorePermit)>) {
         let (items, received) = mpsc::channel(AT_ONCE_MAX);
         let room = Arc::new(Semaphore::new(AT_ONCE_KIB_MAX as usize));
         (Self { items, room, runtime: Handle::current() }, received)
     }
 
-    /// Waits until there is room. `None`: nobody takes it any more.
+    /// Blocks until the budget allows the item, and sends it. Returns `None` if the receiver was dropped.
     fn send(&self, item: Item) -> Option<()> {
         let kib = u32::try_from(bytes_of(&item) / 1024 + 1).unwrap_or(u32::MAX).min(AT_ONCE_KIB_MAX);
         let held = self.runtime.block_on(self.room.clone().acquire_many_owned(kib)).ok()?;
@@ -202,7 +205,7 @@ impl Outlet {
     }
 }
 
-/// Hands out the items of a file that are wanted, and returns the code of its libraries of functions.
+/// Sends the wanted items of a file to `to`, and returns the source code of its function libraries.
 fn read(
     mut from: impl Read,
     now_ms: u64,
@@ -234,11 +237,11 @@ fn read(
         );
     }
     let libraries = file.libraries().to_vec();
-    // What comes after the keys counts, too.
+    // Read to the end, because the checksum also covers the bytes after the keys.
     std::io::copy(&mut from, &mut std::io::sink()).map(|_| libraries).map_err(|error| error.to_string())
 }
 
-/// Has the cluster do something, as often as it takes. The inner error says why it never will.
+/// Retries a request with backoff, for up to `PUT_MAX`. The inner error means that the cluster has rejected it permanently.
 pub(crate) async fn persistently<T, F>(attempt: impl Fn() -> F) -> Result<Result<T, String>, Error>
 where
     F: Future<Output = Result<T, PutError>>,
@@ -258,7 +261,7 @@ where
     }
 }
 
-/// Writes a key, as often as it takes.
+/// Writes a key, with retries.
 async fn put(
     store: Arc<dyn KeyValue>,
     item: Item,
@@ -272,7 +275,7 @@ async fn put(
             There::Replaced => rdb::put(&*store, &item).await?,
             There::Kept => {
                 let was_tried = was_tried.swap(true, Relaxed);
-                // An attempt that was not answered may have written what is there now.
+                // An earlier attempt whose reply was lost may have written the value that exists now.
                 return Ok(rdb::put_if_absent(&*store, &item).await? || was_tried && holds(&*store, &item).await);
             }
             There::Compared => match read_here(&*store, &item).await {
@@ -290,7 +293,7 @@ async fn put(
         }),
         Err(why) => {
             if there == There::Compared {
-                // Nor is what the cluster has of it then.
+                // The cluster's old value does not match the backup either, so delete it.
                 let remove = || async { Ok(rdb::remove(&*store, &key_of(&item)).await?) };
                 persistently(remove).await?.map_err(Error::Cluster)?;
             }
@@ -308,7 +311,7 @@ fn key_of(item: &Item) -> Key {
     Key { database: item.database, name: item.key.clone() }
 }
 
-/// What a cluster holds under the key, and when that expires.
+/// Returns the key's value in the cluster, and its expiry.
 async fn read_here(store: &dyn KeyValue, item: &Item) -> Option<(Value, Option<u64>)> {
     rdb::read_keys(store, &[key_of(item)]).await.pop().and_then(|read| read.ok().flatten())
 }
@@ -317,7 +320,7 @@ fn is_same(item: &Item, (here, until): &(Value, Option<u64>)) -> bool {
     item.expires_at_ms == *until && item.value.as_ref().is_ok_and(|value| value.is_same(here))
 }
 
-/// Whether a key holds what the backup has of it.
+/// Returns whether the key has the same value in the cluster as in the backup.
 async fn holds(store: &dyn KeyValue, item: &Item) -> bool {
     let here = read_here(store, item).await;
     here.is_some_and(|(here, _)| item.value.as_ref().is_ok_and(|value| value.is_same(&here)))
@@ -345,7 +348,7 @@ mod tests {
     use annulus_redis::rdb::{FileWriter, Piece};
 
     #[tokio::test]
-    async fn no_more_is_read_than_there_is_room_for() {
+    async fn read_ahead_is_limited_by_the_memory_budget() {
         const KEYS: usize = 48;
         let (mut writer, first) = FileWriter::begin();
         let (mut piece, value) = (Piece::default(), Value::String(Bytes::from(vec![7; 1 << 20])));

@@ -1,7 +1,7 @@
-//! Where backups are: a folder of a file system or of an object store.
+//! The location of backups: a directory in a file system, or a prefix in an object store.
 //!
-//! A store may carry out a request though its answer is lost, and the same request then fails when it is repeated. So what is
-//! removed may be gone already, and a file whose [`Upload`] fails in the end may be there.
+//! A store may execute a request although its response is lost, and the retry then fails. So a file to be deleted may already be
+//! gone, and a file may exist although completing its [`Upload`] failed.
 
 use crate::error::{is_final, say};
 use crate::{Error, stores};
@@ -17,47 +17,47 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use url::Url;
 
-/// The manifest of a finished backup.
+/// File name of the manifest of a complete backup.
 pub(crate) const MANIFEST: &str = "manifest.json";
-/// That of one which is being written, to go on with.
+/// File name of the manifest of an incomplete backup, from which it can be resumed.
 pub(crate) const UNFINISHED: &str = "unfinished.json";
-/// What is sent or received at once.
+/// Size of one part of an upload or download.
 const PART_BYTES: usize = 8 << 20;
-/// Parts under way at once.
+/// Maximum number of parts in flight.
 const PARTS_AT_ONCE: usize = 2;
 
-/// How often a request is repeated that the client of the store has given up, such as one whose answer was cut off.
+/// Maximum number of attempts for a request that the store's client does not retry itself, such as one with a truncated response.
 const ATTEMPTS_MAX: u32 = 6;
-/// Pause before the first time; then twice as long.
+/// Initial backoff. It doubles with each attempt.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// A folder.
+/// The path of a directory or file in a file system or object store.
 #[derive(Clone)]
 pub struct Folder {
     store: Arc<dyn ObjectStore>,
     path: Path,
-    /// Of a file system: where a killed program leaves files that it had begun.
+    /// Set only for a file system, where a killed process leaves partial files behind.
     files: Option<Arc<LocalFileSystem>>,
 }
 
-/// A file that is being written. It is there once it has been [finished](Upload::finish), all of it or nothing.
+/// A file that is being written. It appears atomically when it is [finished](Upload::finish).
 pub(crate) struct Upload {
     file: Folder,
     parts: Box<dyn MultipartUpload>,
     under_way: JoinSet<object_store::Result<()>>,
-    /// What is no whole part yet.
+    /// Buffered bytes that do not fill a part yet.
     rest: PutPayloadMut,
-    /// Of everything that was put.
+    /// Total size of the bytes appended so far. `crc` is their checksum.
     bytes: u64,
     crc: Crc,
 }
 
 impl Folder {
-    /// The folder of a URL: `file:///FOLDER`, `s3://BUCKET/FOLDER`, `gs://…` or `az://…`, with credentials and endpoint from the
-    /// environment. Nothing is contacted yet.
+    /// Opens a URL: `file:///FOLDER`, `s3://BUCKET/FOLDER`, `gs://…` or `az://…`. Credentials and the endpoint come from the
+    /// environment. No request is sent yet.
     ///
     /// # Errors
-    /// [`Error::Invalid`] when the URL is none, or credentials are missing.
+    /// Fails with [`Error::Invalid`] if the URL is invalid or credentials are missing.
     pub fn open(url: &str, environment: &BTreeMap<String, String>) -> Result<Self, Error> {
         let invalid = |why: String| Error::Invalid(format!("{url}: {why}"));
         let parsed = Url::parse(url).map_err(|error| invalid(error.to_string()))?;
@@ -71,58 +71,59 @@ impl Folder {
         Ok(Self { store, path, files })
     }
 
-    /// A folder or file in it.
+    /// Returns a subdirectory or file of this directory.
     #[must_use]
     pub fn child(&self, name: &str) -> Self {
         Self { path: self.path.clone().join(name), ..self.clone() }
     }
 
-    /// The folder that it is in; `None`: it is the outermost.
+    /// Returns the parent directory, or `None` for the root.
     #[must_use]
     pub fn parent(&self) -> Option<Self> {
         Some(Self { path: self.path.parent()?, ..self.clone() })
     }
 
-    /// The last part of its path; empty: it is the outermost.
+    /// Returns the last component of the path, which is empty for the root.
     #[must_use]
     pub fn name(&self) -> &str {
         self.path.filename().unwrap_or_default()
     }
 
-    /// Its path, for people.
+    /// Returns the path, for messages.
     #[must_use]
     pub fn path(&self) -> &str {
         self.path.as_ref()
     }
 
-    /// The names of the folders in it.
+    /// Lists the names of the subdirectories.
     pub(crate) async fn folders(&self) -> Result<Vec<String>, Error> {
         let listed = again(|| self.store.list_with_delimiter(Some(&self.path))).await?;
         let names = listed.common_prefixes.iter().filter_map(Path::filename);
         Ok(names.map(str::to_owned).collect())
     }
 
-    /// The names of all files in it.
+    /// Lists the names of the files in this directory.
     pub(crate) async fn files(&self) -> Result<Vec<String>, Error> {
         let listed = again(|| self.store.list_with_delimiter(Some(&self.path))).await?;
         Ok(listed.objects.iter().filter_map(|file| file.location.filename()).map(str::to_owned).collect())
     }
 
-    /// When a file in it was written last, in milliseconds since 1970; 0: there is none.
+    /// Returns the latest modification time of the files in this directory, in milliseconds since the Unix epoch, or 0 if there
+    /// are none.
     pub(crate) async fn written_ms(&self) -> Result<u64, Error> {
         let listed = again(|| self.store.list_with_delimiter(Some(&self.path))).await?;
         let written = listed.objects.iter().map(|file| file.last_modified.timestamp_millis());
         Ok(written.max().and_then(|at| u64::try_from(at).ok()).unwrap_or(0))
     }
 
-    /// Whether nothing is in it.
+    /// Returns whether this directory is empty.
     pub(crate) async fn is_empty(&self) -> Result<bool, Error> {
         let listed = again(|| self.store.list_with_delimiter(Some(&self.path))).await?;
-        // An object store may have an object for the folder itself.
+        // An object store may have an object that represents the directory itself.
         Ok(listed.common_prefixes.is_empty() && listed.objects.iter().all(|file| file.location == self.path))
     }
 
-    /// Reads this file whole, if it is there. For small ones.
+    /// Reads this whole file, if it exists. Use it only for small files.
     pub(crate) async fn read(&self) -> Result<Option<Bytes>, Error> {
         match again(|| async { self.store.get(&self.path).await?.bytes().await }).await {
             Ok(found) => Ok(Some(found)),
@@ -135,13 +136,13 @@ impl Folder {
         }
     }
 
-    /// Writes this file, in the place of the one before. For small ones.
+    /// Creates or replaces this file. Use it only for small files.
     pub(crate) async fn write(&self, bytes: Bytes) -> Result<(), Error> {
         again(|| self.store.put(&self.path, PutPayload::from_bytes(bytes.clone()))).await?;
         Ok(())
     }
 
-    /// Begins to write this file.
+    /// Starts a multipart upload of this file.
     pub(crate) async fn upload(&self) -> Result<Upload, Error> {
         let parts = again(|| self.store.put_multipart(&self.path)).await?;
         Ok(Upload {
@@ -154,7 +155,7 @@ impl Folder {
         })
     }
 
-    /// How many bytes this file has; `None`: there is none.
+    /// Returns the size of this file, or `None` if it does not exist.
     pub(crate) async fn size(&self) -> Result<Option<u64>, Error> {
         match again(|| self.store.head(&self.path)).await {
             Ok(found) => Ok(Some(found.size)),
@@ -163,8 +164,8 @@ impl Folder {
         }
     }
 
-    /// This file from its beginning, in parts of some MiB. Each is a request of its own, so that who is slow, or is cut off,
-    /// begins no larger one anew.
+    /// Downloads this file in parts of a few MiB. Each part is a separate request, so a timeout or a broken connection repeats
+    /// only that part.
     pub(crate) fn parts(&self, size: u64) -> impl futures::Stream<Item = Result<Bytes, Error>> + Send + 'static {
         let (store, path) = (self.store.clone(), self.path.clone());
         let starts = (0..size).step_by(PART_BYTES);
@@ -176,7 +177,7 @@ impl Folder {
         futures::stream::iter(starts).map(part).buffered(PARTS_AT_ONCE)
     }
 
-    /// Removes this file.
+    /// Deletes this file.
     pub(crate) async fn remove(&self) -> Result<(), Error> {
         match again(|| self.store.delete(&self.path)).await {
             Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
@@ -184,8 +185,8 @@ impl Folder {
         }
     }
 
-    /// Removes what a killed program has left in this folder of a file system: beginnings of files, which have a `#` in their
-    /// names and are in no list. (Object stores have them removed by a rule of the bucket.)
+    /// Deletes the partial files that a killed process has left in this file system directory. They have a `#` in their names and
+    /// do not appear in listings. (In an object store, a lifecycle rule of the bucket must delete them.)
     pub(crate) fn remove_beginnings(&self) {
         let folder = self.files.as_ref().and_then(|files| files.path_to_filesystem(&self.path).ok());
         let entries = folder.and_then(|folder| std::fs::read_dir(folder).ok());
@@ -199,8 +200,8 @@ impl Folder {
         }
     }
 
-    /// Removes the files of a backup in this folder, and nothing else. What says that it is one goes last: whoever is interrupted can
-    /// begin again.
+    /// Deletes the files of the backup in this directory, and nothing else. `unfinished.json` identifies the directory as a
+    /// backup, so it is deleted last: an interrupted deletion can then be repeated.
     pub(crate) async fn remove_backup(&self) -> Result<(), Error> {
         self.remove_beginnings();
         let files = self.files().await?;
@@ -225,7 +226,7 @@ impl Folder {
 }
 
 impl Upload {
-    /// Appends bytes. Waits while much is under way.
+    /// Appends bytes. Waits while too many parts are in flight.
     pub(crate) async fn put(&mut self, mut bytes: Bytes) -> Result<(), Error> {
         self.bytes += bytes.len() as u64;
         self.crc.update(&bytes);
@@ -244,7 +245,7 @@ impl Upload {
         self.under_way.spawn(self.parts.put_part(part.into()));
     }
 
-    /// Returns once fewer parts than this are under way.
+    /// Waits until fewer than `parts` parts are in flight.
     async fn wait(&mut self, parts: usize) -> Result<(), Error> {
         while self.under_way.len() >= parts
             && let Some(sent) = self.under_way.join_next().await
@@ -254,7 +255,7 @@ impl Upload {
         Ok(())
     }
 
-    /// Has the file be there.
+    /// Completes the upload, which makes the file visible.
     pub(crate) async fn finish(mut self) -> Result<(), Error> {
         if self.rest.content_length() > 0 {
             self.send();
@@ -275,9 +276,9 @@ impl Upload {
         ended
     }
 
-    /// Whether the store has the file, whatever it has answered.
+    /// Returns whether the store has the complete file, although it has reported an error.
     async fn is_there(&self) -> bool {
-        // A file system has no answers to lose.
+        // With a file system, responses cannot be lost.
         let is_remote = self.file.files.is_none();
         if !is_remote || !matches!(self.file.size().await, Ok(Some(bytes)) if bytes == self.bytes) {
             return false;
@@ -290,7 +291,7 @@ impl Upload {
         found.is_ok_and(|found| found.sum() == self.crc.sum())
     }
 
-    /// Gives up; nothing is left of it.
+    /// Aborts the upload and deletes its parts.
     pub(crate) async fn abort(mut self) {
         self.under_way.shutdown().await;
         match self.parts.abort().await {
@@ -300,7 +301,7 @@ impl Upload {
     }
 }
 
-/// Repeats a request that may succeed another time.
+/// Retries a request after transient errors, with backoff.
 async fn again<T, F>(request: impl Fn() -> F) -> object_store::Result<T>
 where
     F: Future<Output = object_store::Result<T>>,
@@ -317,7 +318,7 @@ where
     request().await
 }
 
-/// Whether backups write files of this name.
+/// Returns whether a backup writes files with this name.
 pub(crate) fn is_of_backup(file: &str) -> bool {
     let is_number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
     let is_data = |name: &str| {

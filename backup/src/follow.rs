@@ -1,6 +1,6 @@
-//! A cluster that follows another one by its backups, and takes over one day.
+//! A standby cluster, which continuously restores the primary's backups until it is promoted.
 //!
-//! It is made equal to one backup after the other. Nothing is merged: what a backup lacks is deleted.
+//! The standby is synchronized with one backup after another. Nothing is merged: keys that a backup lacks are deleted.
 
 use crate::cluster::Cluster;
 use crate::keep::latest;
@@ -15,11 +15,11 @@ use std::sync::Arc;
 use std::time::Duration;
 use uuid::Uuid;
 
-/// How often it is looked for a newer backup.
+/// Interval between checks for a newer backup.
 const LOOK_PAUSE: Duration = Duration::from_secs(10);
 
-/// Restores the newest backup in a folder, and each newer one once it is complete, until it is interrupted. It fails if it cannot begin,
-/// or if the store refuses its credentials.
+/// Restores the newest backup in a directory, and then each newer one when it is complete, until the process is interrupted.
+/// Fails if it cannot start, or if the store rejects its credentials.
 pub(crate) async fn follow(
     cluster: &Arc<dyn Cluster>,
     store: &Arc<dyn KeyValue>,
@@ -38,7 +38,7 @@ pub(crate) async fn follow(
             Ok(Some(_)) => has_begun = true,
             Ok(None) => return Err(Error::Invalid(progress.report().message)),
             Err(error) if error.is_final() && !has_begun => return Err(error),
-            // Others may be in its Secret by now, which the next attempt is given.
+            // Exit with a transient error: the Secret may have new credentials by now, which the next process will get.
             Err(error @ Error::Store(_)) if error.is_final() => return Err(Error::Cluster(error.to_string())),
             Err(error) => {
                 tracing::warn!(%error, "trying again");
@@ -49,14 +49,14 @@ pub(crate) async fn follow(
     }
 }
 
-/// The folder of all backups of which a URL names one, or the latest.
+/// Returns the directory that contains the backups: `folder` itself, or its parent if it ends in `latest`.
 pub(crate) fn all_at(folder: &Folder) -> Folder {
     let all = if folder.name() == "latest" { folder.parent() } else { None };
     all.unwrap_or_else(|| folder.clone())
 }
 
-/// The backup that a cluster is made equal to next; `None`: it is equal to the newest one. `begun`: what it knows of those before. `waits`:
-/// there may be one later.
+/// Returns the next backup to synchronize the standby with, or `None` if it is up to date. `begun` is the cluster's restore
+/// marker. If `waits` is set, the lack of a usable backup is a transient error, because one may appear later.
 pub(crate) async fn next(
     (url, folder): (&str, &Folder),
     begun: Option<&Note>,
@@ -66,7 +66,7 @@ pub(crate) async fn next(
 ) -> Result<Option<Source>, Error> {
     let followed = begun.and_then(|begun| begun.followed.as_ref());
     if let Some(named) = Manifest::read(folder).await? {
-        // A person has chosen it, so it may be any.
+        // An administrator has named this backup explicitly, so the checks in `choose` do not apply.
         let named = Source::Backup(folder.clone(), Box::new(named));
         let is_there =
             followed.is_some_and(|followed| followed.is_whole) && begun.is_some_and(|begun| begun.is_of(&named));
@@ -75,7 +75,8 @@ pub(crate) async fn next(
     let all = all_at(folder);
     let found = backups(&all).await?;
     let source = |backup: &Manifest| Some(Source::Backup(all.child(&backup.name), Box::new(backup.clone())));
-    // Another folder says nothing of what the cluster holds, unless it has backups of the same one: a name may be mistyped.
+    // Ignore the standby's history if the directory is a different one and has no backups of the same primary, because its name
+    // may be mistyped.
     let is_of_first = |followed: &&Followed| {
         begun.is_some_and(|begun| begun.from == url) || found.iter().any(|backup| followed.is_of_same(backup))
     };
@@ -99,17 +100,17 @@ pub(crate) async fn next(
     }
 }
 
-/// Which backup is followed next.
+/// The backup to restore next.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Choice<'a> {
-    /// `None`: there is no newer one.
+    /// `None` if there is no newer backup to restore.
     backup: Option<&'a Manifest>,
-    /// Why a newer one is not followed, if so.
+    /// Why a newer backup was skipped, if one was.
     passed_over: Option<String>,
 }
 
-/// Chooses among the backups of a folder, the newest first. After one was followed, only later ones of the same cluster are, and none with
-/// less than half of its keys: the cluster may have lost them.
+/// Chooses among the backups of a directory, which are sorted newest first. Once a backup has been restored, only later backups
+/// of the same cluster qualify. One with less than half as many keys is skipped, because the primary may have lost them.
 fn choose<'a>(all: &'a [Manifest], followed: Option<&Followed>, now_ms: u64) -> Choice<'a> {
     let dated = all.iter().filter(|backup| !backup.is_of_future(now_ms));
     let Some(followed) = followed else { return Choice { backup: latest(dated), passed_over: None } };
@@ -146,22 +147,22 @@ fn keys_are_there(backup: &Manifest, followed: &Followed) -> bool {
     !backup.after_loss && backup.keys.saturating_mul(2) >= followed.keys
 }
 
-/// What a cluster that has taken over leaves beside the backups of the first one.
+/// The record that a promoted standby writes next to the primary's backups.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Takeover {
-    /// UID of the cluster that has taken over.
+    /// UID of the promoted cluster.
     by: String,
-    /// When.
+    /// Time of the promotion.
     at: String,
 }
 
 impl Takeover {
-    /// Where it is for a cluster whose backups are in this folder: by what tells its data from others, or its UID.
+    /// Returns the record's path in the backup directory `all`. `id` is the primary's data ID or UID.
     fn place(all: &Folder, id: Uuid) -> Folder {
         all.child(&format!("taken-over-{id}.json"))
     }
 
-    /// Leaves it, or tells that it could not be left: a region that is lost is no reason to keep clients out.
+    /// Writes the record. A failure is only reported, because the loss of the primary's region must not block the promotion.
     pub(crate) async fn leave(folder: &Folder, followed: &Followed, store: &dyn KeyValue, progress: &Progress) {
         let takeover = Self { by: uid_of(store), at: rfc3339(store.now_ms()) };
         let text = serde_json::to_vec_pretty(&takeover).unwrap_or_default();
@@ -181,7 +182,7 @@ impl Takeover {
         }
     }
 
-    /// Finds it, in words. `ids`: all under which it may have been left.
+    /// Looks for a record under each of `ids`, and returns a human-readable description of it.
     pub(crate) async fn find(all: &Folder, ids: [Uuid; 2]) -> Result<Option<String>, Error> {
         for place in ids.map(|id| Self::place(all, id)) {
             let Some(text) = place.read().await? else { continue };
@@ -198,7 +199,8 @@ impl Takeover {
 mod tests {
     use super::*;
 
-    /// Backups of the seventh at these hours with so many keys, the newest first; `*`: of another cluster, `!`: made after a loss.
+    /// Parses a list of backups from January 7, newest first, each as `HOUR=KEYS`. `*` marks another cluster, and `!` a backup
+    /// after a data loss.
     fn backups(text: &str) -> Vec<Manifest> {
         let backup = |text: &str| {
             let (at, keys) = text.trim_matches(['!', '*']).split_once('=').unwrap();
@@ -221,8 +223,8 @@ mod tests {
     }
 
     #[test]
-    fn only_later_backups_of_the_same_cluster_that_have_its_keys_are_followed() {
-        let now_ms = 1_767_780_000_000; // the seventh at ten
+    fn only_later_backups_of_the_same_cluster_with_enough_keys_are_followed() {
+        let now_ms = 1_767_780_000_000; // January 7, 10:00
         let followed = Followed::of(&backups("04=100")[0]);
         for (why, all, expected, said) in [
             ("the newest", "06=100 05=100 04=100", "06", ""),

@@ -1,9 +1,9 @@
-//! From which holders a hash slot is read, so that every write that was acknowledged before the backup began is among what they
-//! have.
+//! Chooses the replicas from which a hash slot is read, so that together they have every write that was acknowledged before the
+//! backup started.
 //!
-//! A write is acknowledged once w of the n holders have it, or another member keeps it for one that is away. So what is kept
-//! for a holder counts as missing until the holder has it: it is not read then. And a member that has not said for whom it
-//! keeps writes may have the only other copy of one: in its place one more holder is read.
+//! A write is acknowledged when w of the n replicas have it, where a hint on another member counts for an unreachable replica. A
+//! replica with such undelivered hints is therefore not read. A member that has not reported its hints may have the only other
+//! copy of a write, so one more replica is read for each such member.
 
 use crate::cluster::MemberStatus;
 use dynamo::preference::MemberIndex;
@@ -12,11 +12,12 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use uuid::Uuid;
 
-/// For whom each member has kept writes since before the backup began. A member that is missing has not answered yet.
+/// For each member, the members for which it has stored hints since before the backup started. A member without an entry has not
+/// responded yet.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Kept(BTreeMap<Uuid, BTreeSet<Uuid>>);
 
-/// Holders that can be read, the owner of the partition first, and how many of them have to be.
+/// The replicas that can be read, starting with the partition's owner, and how many of them must be read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Choice {
     pub(crate) holders: Vec<MemberIndex>,
@@ -24,21 +25,21 @@ pub(crate) struct Choice {
 }
 
 impl Kept {
-    /// A member was asked after the backup began.
+    /// Records a status that a member reported after the backup started.
     pub(crate) fn heard(&mut self, member: Uuid, look: &MemberStatus) {
         match self.0.get_mut(&member) {
-            // What is new was written later.
+            // Hints for any new target were written after the backup started, so they are ignored.
             Some(kept_for) => kept_for.retain(|target| look.keeps_for.contains(target)),
             None => drop(self.0.insert(member, look.keeps_for.clone())),
         }
     }
 
-    /// Whether a member has answered, and keeps nothing from before.
+    /// Returns whether a member has responded, and has no hints from before the backup.
     pub(crate) fn is_settled(&self, member: Uuid) -> bool {
         self.0.get(&member).is_some_and(BTreeSet::is_empty)
     }
 
-    /// Whom to read a partition from.
+    /// Chooses the replicas to read a partition from.
     pub(crate) fn choose(&self, ring: &Ring, placement: &Placement) -> Choice {
         let list = &placement.preference;
         let is_behind = |member: &Member| self.0.values().any(|kept_for| kept_for.contains(&member.incarnation));
@@ -51,7 +52,7 @@ impl Kept {
                 && !self.0.contains_key(&member.incarnation)
         };
         let unheard = ring.members.iter().filter(unheard).count();
-        // A transaction is at a majority of the holders, and nowhere else.
+        // A transaction is stored on a majority of the replicas, and never as a hint.
         let of_transactions = list.len() - list.len() / 2;
         Choice {
             holders: list.iter().filter(may_be_read).copied().collect(),
@@ -97,7 +98,7 @@ mod tests {
     const MAJORITIES: Quorums = Quorums { n: 3, r: 2, w: 2, sloppy: true };
 
     #[test]
-    fn a_holder_is_read_once_it_has_what_was_kept_for_it() {
+    fn replica_is_read_only_after_its_hints_are_delivered() {
         let (ring, mut kept) = (ring(4, MAJORITIES), Kept::default());
         (1..4).for_each(|member| kept.heard(id(member), &MemberStatus::default()));
         kept.heard(id(0), &keeps_for(&[2, 3]));
@@ -110,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn for_a_member_that_does_not_answer_another_holder_is_read() {
+    fn one_more_replica_is_read_for_each_unresponsive_member() {
         let (ring, mut kept) = (ring(4, MAJORITIES), Kept::default());
         (0..3).for_each(|member| kept.heard(id(member), &MemberStatus::default()));
         assert_eq!(kept.choose(&ring, &of(&[0, 1, 2])).needed, 3, "node 3 may keep a write for any of them");
@@ -120,19 +121,19 @@ mod tests {
     }
 
     #[test]
-    fn transactions_need_more_than_reads_of_one() {
+    fn majority_is_read_for_transactions_even_if_r_is_one() {
         let ring = ring(5, Quorums { n: 5, r: 1, w: 5, sloppy: false });
         let choice = Kept::default().choose(&ring, &of(&[0, 1, 2, 3, 4]));
         assert_eq!(choice.needed, 3, "a majority of five has three, so two may lack it");
     }
 
-    /// Every way in which a write can be acknowledged: a holder has it itself, or any other member keeps it.
+    /// Covers every way to acknowledge a write: each copy is on a replica, or is a hint on any other member.
     #[test]
-    fn what_was_acknowledged_is_always_among_what_is_read() {
+    fn acknowledged_write_is_always_on_a_replica_that_is_read() {
         let (ring, list) = (ring(5, MAJORITIES), [0, 1, 2]);
         for silent in 0..5u16 {
             for (first, second) in [(0, 1), (0, 2), (1, 2)] {
-                // Who has the copies of these two holders: they themselves, or 3 or 4 in their place.
+                // Where the copies for these two replicas are: on the replica itself, or as a hint on node 3 or 4.
                 for places in (0..9).map(|both| [both / 3, both % 3]) {
                     let copies = [first, second].into_iter().zip(places);
                     let copies: Vec<(u16, u16)> =
@@ -151,7 +152,7 @@ mod tests {
                     if readable.len() < choice.needed {
                         continue;
                     }
-                    // Whichever of them are read.
+                    // The write must be found whichever of them are read.
                     let lacking = readable.iter().filter(|holder| !copies.contains(&(holder.0, holder.0))).count();
                     assert!(lacking < choice.needed, "{copies:?} are lost without {silent}: {choice:?}");
                 }

@@ -1,34 +1,34 @@
-//! Which older backups stay once another one is complete, and which one is the latest. Pure: the manifests alone decide.
+//! Retention of older backups, and the choice of the latest one. These are pure functions of the manifests.
 
 use crate::Manifest;
 use std::collections::BTreeSet;
 
-/// What stays, of the backups of one cluster. Where nothing is said, all do.
+/// The retention policy for the backups of one cluster. If no field is set, all backups are retained.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Keep {
-    /// So many of the newest.
+    /// Retain this many of the newest backups.
     pub newest: Option<usize>,
-    /// The last one of each day, of so many days that have one.
+    /// Retain the last backup of each day, for this many days that have a backup.
     pub days: Option<usize>,
 }
 
-/// What becomes of older backups.
+/// The result of applying the retention policy to older backups.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Sorted<'a> {
-    /// They can go.
+    /// Backups that can be deleted.
     pub(crate) needless: Vec<&'a Manifest>,
-    /// They would go, but newer ones may lack data that they have.
+    /// Backups that the policy does not cover, but that are retained because they may contain data that newer ones lack.
     pub(crate) spared: Vec<&'a Manifest>,
 }
 
 impl Keep {
-    /// Sorts out which of the backups in a folder, the newest first, can go now that `made` is complete. Those of other clusters stay:
-    /// one that was made again under the same name begins with none of their data. So does what was begun after `made`, or dated so by a
-    /// clock that was ahead, and it takes no place of those that are to be kept.
+    /// Determines which backups in a directory can be deleted now that `made` is complete. `all` is sorted newest first. Backups
+    /// of other clusters are retained, because a cluster that is recreated under the same name starts without their data. Backups
+    /// that started after `made`, possibly by a clock that was ahead, are also retained, and do not count against the policy.
     ///
-    /// After a loss that nobody has noticed, newer backups are worth less than older ones. So what a restore of the latest takes stays,
-    /// and the newest one with more than twice as many keys as `made`. While a loss is known that nobody has confirmed, all from before it
-    /// stay: an earlier one may have more.
+    /// After an undetected data loss, newer backups are worth less than older ones. The backup that a restore of the latest would
+    /// choose is therefore retained, and so is the newest one with more than twice as many keys as `made`. While a detected loss
+    /// is unconfirmed, all backups from before it are retained, because an earlier one may have more data.
     pub(crate) fn sort<'a>(self, all: &'a [Manifest], made: &'a Manifest) -> Sorted<'a> {
         if self == Self::default() {
             return Sorted::default();
@@ -54,8 +54,8 @@ impl Keep {
     }
 }
 
-/// The backup that a restore of the latest takes, of some of which the newest comes first. One that was made after a loss counts only if
-/// there is no other.
+/// Returns the backup that a restore of the latest chooses from `all`, which is sorted newest first. A backup taken after a data
+/// loss is chosen only if there is no other.
 pub(crate) fn latest<'a>(all: impl Iterator<Item = &'a Manifest> + Clone) -> Option<&'a Manifest> {
     let lacks_mark = |backup: &Manifest, newer: &Manifest| {
         let lost_at = newer.lost_at.as_ref().filter(|_| newer.cluster == backup.cluster);
@@ -70,8 +70,8 @@ mod tests {
     use super::*;
     use uuid::Uuid;
 
-    /// Backups by day, hour and number of keys, the newest first; `!`: made after a loss, which was noticed at noon of the 7th; `*`: of
-    /// another cluster.
+    /// Parses a list of backups, newest first, each as `DAY.HOUR=KEYS`. `!` marks a backup after a data loss that was detected at
+    /// noon on the 7th, and `*` a backup of another cluster.
     fn backups(text: &str) -> Vec<Manifest> {
         let backup = |text: &str| {
             let name = text.trim_matches(['!', '*']);
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn what_newer_ones_may_lack_stays_whatever_is_asked_for() {
+    fn retention_spares_backups_with_data_that_newer_ones_may_lack() {
         let keep = |newest, days| Keep { newest, days };
         let (two, daily) = (keep(Some(2), None), keep(None, Some(3)));
         for (why, keep, all, needless, spared) in [
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn the_latest_is_from_before_a_loss() {
+    fn latest_prefers_a_backup_from_before_a_loss() {
         let name = |text: &str| latest(backups(text).iter()).map(|backup| backup.name.clone());
         assert_eq!(name("09.03=0! 08.03=5! 07.03=5 06.03=5").as_deref(), Some("07.03=5"));
         assert_eq!(name("09.03=0! 08.03=5!").as_deref(), Some("09.03=0"), "it is all there is");

@@ -1,9 +1,10 @@
-//! Collections of several pages, which lie among the other keys of their hash slot.
+//! Reassembles collections of several pages, which are interleaved with the other keys of their hash slot.
 //!
-//! Pages are held until the slot was read, as far as there is room. The others are asked for again with their collection, so that
-//! a backup needs memory for one of these, however many there are in a hash slot.
+//! Pages are buffered until the slot has been read, up to a memory limit. The remaining pages are fetched again together with
+//! their collection, so that a backup needs memory for only one such collection, however many a hash slot has.
 //!
-//! What was [taken](Taken) from keys waits with them, and so do the small lists and sets that it may go back to.
+//! [Data that was moved](Taken) out of keys is deferred in the same way, and so are the small lists and sets that it may be
+//! returned to.
 
 use crate::merge::Merged;
 use annulus_redis::collections::{PageKey, named_by};
@@ -15,24 +16,25 @@ use std::time::Duration;
 use tokio::sync::mpsc::Sender;
 use tokio::time::timeout;
 
-/// Most bytes of pages that are held.
+/// Maximum size of the buffered pages, in bytes.
 const HELD_BYTES_MAX: usize = 32 << 20;
-/// The same of small lists and sets, and what each counts for besides. What was taken from any more of them gets a key of its own.
+/// Maximum size of the buffered small lists and sets, and the overhead that is counted for each. Data that was moved out of any
+/// further ones is stored under a separate key.
 const SMALL_BYTES_MAX: usize = 32 << 20;
 const SMALL_BYTES_MIN: usize = 128;
-/// Most bytes of pages that are asked for at once, give or take one.
+/// Maximum size of the pages in one request, in bytes. It may be exceeded by one page.
 const ASKED_BYTES_MAX: usize = 1 << 20;
-/// What a page counts for besides: nodes answer for 4096 keys at once at most.
+/// Overhead that is counted for each page, so that a request stays below the nodes' limit of 4096 keys.
 const PAGE_BYTES_MIN: usize = 1 << 10;
-/// How long nodes are asked for nothing at most: a third of what they take.
+/// Maximum time without a request on an export: a third of the nodes' idle timeout.
 const SILENCE_MAX: Duration = Duration::from_secs(20);
 
-/// What was found of such collections.
+/// The deferred collections and their pages.
 #[derive(Default)]
 pub(crate) struct Large {
-    /// Their keys as they are stored. Without an object, it is to be asked for again.
+    /// The collections' stored keys. A missing object must be fetched again.
     collections: Vec<(Bytes, Option<Object>)>,
-    /// By the number of the collection.
+    /// The pages, by collection number.
     pages: HashMap<u64, Vec<Page>>,
     held_bytes: usize,
     small_bytes: usize,
@@ -41,12 +43,12 @@ pub(crate) struct Large {
 struct Page {
     key: PageKey,
     bytes: usize,
-    /// `None`: it is to be asked for again.
+    /// `None` if the page must be fetched again.
     held: Option<Object>,
 }
 
 impl Large {
-    /// Takes what has to wait, and returns everything else.
+    /// Takes an object that must be deferred, and returns any other.
     pub(crate) fn take(&mut self, stored: Bytes, object: Object) -> Option<(Bytes, Object)> {
         if let Some(key) = PageKey::of_stored(&stored) {
             let (bytes, held) = (object.encoded_len(), self.hold(object));
@@ -67,7 +69,7 @@ impl Large {
         None
     }
 
-    /// `None`: there is no room for it.
+    /// Buffers an object. Returns `None` if that would exceed the limit.
     fn hold(&mut self, object: Object) -> Option<Object> {
         let bytes = self.held_bytes + object.encoded_len();
         (bytes <= HELD_BYTES_MAX).then(|| {
@@ -76,21 +78,21 @@ impl Large {
         })
     }
 
-    /// Puts the collections in order once everything of the same slots has come. Those of which something is missing come first in their
-    /// turn: while others are written, nodes are asked for nothing, and give up an export after a while.
+    /// Sorts the collections, after their slots have been read. Within each `Turn`, those that must be fetched again come first:
+    /// no requests are sent while the others are written, and nodes abort an export that is idle for long.
     pub(crate) fn sort(&mut self, taken: &Taken) {
         let lacks_pages = |object: &Object| {
             let mut pages = named_by(object).filter_map(|tree| self.pages.get(&tree)).flatten();
             pages.any(|page| page.held.is_none())
         };
         self.collections.retain(|(stored, _)| taken.turn(stored).is_some());
-        // They are taken from the end.
+        // They are popped from the end.
         self.collections
             .sort_by_cached_key(|(stored, held)| (taken.turn(stored), held.as_ref().is_none_or(lacks_pages)));
     }
 
-    /// The next collection; `None`: that was all. If something of it is missing, it waits until `batch`, and all `batches` before, are
-    /// written: so there is one such collection in memory at a time.
+    /// Returns the next collection, or `None` at the end. If parts of it must be fetched again, first waits until `batch` and all
+    /// earlier `batches` have been written, so that only one such collection is in memory at a time.
     pub(crate) async fn next<B: Default>(
         &mut self,
         now_ms: u64,
@@ -112,7 +114,7 @@ impl Large {
         }
         if let Some((key, _)) = missing.first() {
             let _ = batches.send(std::mem::take(batch)).await;
-            // Nodes give up an export of which nothing is asked for long.
+            // Keep the export alive while waiting, because nodes abort an idle one.
             while timeout(SILENCE_MAX, batches.reserve_many(batches.max_capacity())).await.is_err() {
                 merged.again(vec![key.clone()]).await?;
             }
@@ -134,7 +136,7 @@ impl Large {
     }
 }
 
-/// The same in memory of its own: it was a part of all that had come with it.
+/// Copies an object into its own allocation, so that it does not retain the whole response buffer.
 fn copied(object: Object) -> Object {
     Object::decode(object.encode()).unwrap_or(object)
 }

@@ -1,10 +1,10 @@
-//! Backups of a cluster, and their way back.
+//! Backup and restore of a cluster.
 //!
-//! A backup is a folder of RDB files, which any Redis reads, and a [manifest](Manifest) that is written last. [`create()`] reads
-//! each hash slot from as many holders as a read asks, merges what they say, and writes; [`restore()`] puts the keys of such a
-//! folder, or of any `dump.rdb`, into a cluster. Where files are is a [`Folder`]: of a file system, or an object store's.
+//! A backup is a directory of RDB files, which Redis can load, and a [manifest](Manifest) that is written last. [`create()`]
+//! reads each hash slot from a read quorum of replicas, merges their data, and writes the files. [`restore()`] writes the keys
+//! from such a directory, or from any `dump.rdb`, into a cluster. A [`Folder`] is a location in a file system or an object store.
 //!
-//! The cluster is behind the trait [`Cluster`] and, to be written, behind [`KeyValue`](annulus_redis::store::KeyValue).
+//! The cluster is read through the trait [`Cluster`], and written through [`KeyValue`](annulus_redis::store::KeyValue).
 #![forbid(unsafe_code)]
 
 mod cluster;
@@ -41,5 +41,5 @@ pub use manifest::{DataFile, Manifest, backups, name_at, verify};
 pub use note::{Note, noted, write_note};
 pub use progress::{Phase, Progress, Report};
 pub use restore::{RestoreOptions, restore, wait_for_all};
-/// Authorities of public certificates: images of nodes have no files of them.
+/// Root certificates of the public CAs. They are embedded because the node image has no CA bundle.
 pub use webpki_root_certs::TLS_SERVER_ROOT_CERTS as PUBLIC_AUTHORITIES;

@@ -1,4 +1,4 @@
-//! What a folder says of the backup in it. The manifest is written last: without it there is no backup.
+//! The manifest, which describes a backup. It is written last, so a backup without one is incomplete.
 
 use crate::encryption::Identity;
 use crate::file::{Received, read_whole};
@@ -11,66 +11,69 @@ use std::io::Read;
 use std::time::{Duration, UNIX_EPOCH};
 use uuid::Uuid;
 
-/// What manifests begin to say. Another number means that older programs cannot read the files.
+/// The `format` field of a manifest. The number changes when older versions cannot read the files.
 const FORMAT: &str = "annulus backup 1";
-/// Files of the same name that do not begin so are other programs'.
+/// Prefix of every version's `format`. A `manifest.json` without it belongs to other software.
 const FORMAT_OF_ALL: &str = "annulus backup";
-/// Backups that began further in the future were dated by a clock that was ahead. Others may merely be dated by a clock that is not quite as
-/// the reader's.
+/// Tolerated clock skew. A backup that started further in the future than this was timestamped by an incorrect clock.
 const CLOCKS_APART_MAX_MS: u64 = 3_600_000;
-/// Manifests read at once.
+/// Number of manifests that are read concurrently.
 const READ_AT_ONCE: usize = 8;
 
-/// What a backup consists of.
+/// The metadata and file list of a backup.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Manifest {
-    /// Of these files.
+    /// Format version of the backup.
     pub format: String,
-    /// Name of the backup, which is that of its folder.
+    /// Name of the backup and of its directory.
     pub name: String,
     /// UID of the cluster.
     pub cluster: Uuid,
-    /// Tells its data from that of others, also once a cluster with another UID goes on with the volumes. Earlier versions did not note it.
+    /// ID of the cluster's data. It stays the same if a cluster with another UID adopts the volumes. Earlier versions did not
+    /// record it.
     #[serde(default)]
     pub data: Uuid,
-    /// Who has made it, such as a Job: another attempt of the same finds it done.
+    /// ID of the run that took the backup, such as a Job's UID. A retry of that run treats the backup as done.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub run: Option<String>,
-    /// How often it was gone on with. Each time, files get other names than before: what was sent earlier may still arrive.
+    /// Number of times that the backup was resumed. Each attempt uses new file names, because an upload from an earlier one may
+    /// still complete.
     #[serde(default, skip_serializing_if = "is_first")]
     pub attempt: u32,
-    /// By which the cluster has kept for it what clients have moved between hash slots. `None`: it has not, as with earlier versions.
+    /// The number under which the cluster retained data that clients moved between hash slots during the backup. `None` if it did
+    /// not, as with earlier versions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub number: Option<u64>,
-    /// The consistent cut that it is read from. `None`: its hash slots are from different moments, as below data level 5.
+    /// The consistent cut that the backup is read from. `None` if its hash slots are from different points in time, as below data
+    /// level 5.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cut: Option<Cut>,
-    /// When it began (RFC 3339): what was acknowledged before is in it.
+    /// Start time (RFC 3339). The backup contains every write that was acknowledged before it.
     pub began_at: String,
-    /// When it was complete; empty: not yet.
+    /// Completion time, or empty if the backup is incomplete.
     #[serde(default)]
     pub finished_at: String,
-    /// Public key that it is encrypted for, if it is.
+    /// The public key that the backup is encrypted for, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub encrypted_for: Option<String>,
-    /// Whether it was made while data of this cluster was lost and nobody had confirmed that: it lacks what earlier ones have.
+    /// Whether the backup was taken during an unconfirmed data loss, so that it lacks data that earlier backups have.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub after_loss: bool,
-    /// When that loss was noticed, by the operator's clock: backups of this cluster that were complete later, and are older than this one, were
-    /// made after it, too. Earlier versions have marked none.
+    /// When that loss was detected, by the operator's clock. Older backups of this cluster that completed after this time were
+    /// also taken after the loss, although earlier versions did not mark them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lost_at: Option<String>,
-    /// Keys in it, without those that are there only since something was [taken](annulus_redis::rdb::Taken) from them: how many these are
-    /// says nothing of whether data is lost.
+    /// Number of keys, excluding those that exist only to hold [moved data](annulus_redis::rdb::Taken), whose number is no
+    /// indication of data loss.
     pub keys: u64,
-    /// Bytes of its files.
+    /// Total size of the files, in bytes.
     pub bytes: u64,
-    /// First hash slot that is not in it yet; 16384 once it is complete.
+    /// First hash slot that has not been written yet, or 16384 if the backup is complete.
     pub next_slot: u16,
-    /// Its files, in the order of the hash slots in them.
+    /// The files, in hash slot order.
     pub files: Vec<DataFile>,
-    /// So many hash slots at most a key may come behind one of a higher hash slot. Earlier versions did not note it.
+    /// Maximum number of hash slots by which keys in the files can be out of order. Earlier versions did not record it.
     #[serde(default = "span_slots_max")]
     pub span_slots: u16,
 }
@@ -79,17 +82,17 @@ fn span_slots_max() -> u16 {
     SPAN_SLOTS_MAX
 }
 
-/// A file of a backup: RDB, compressed by gzip, and encrypted by age if the backup is.
+/// A file of a backup: an RDB file, compressed with gzip, and encrypted with age if the backup is encrypted.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct DataFile {
-    /// Its name in the folder.
+    /// File name within the backup's directory.
     pub name: String,
-    /// Keys in it, counted as those of the manifest are.
+    /// Number of keys, counted in the same way as in the manifest.
     pub keys: u64,
-    /// Its size.
+    /// Size in bytes.
     pub bytes: u64,
-    /// Of the file as it is stored, in hexadecimal digits.
+    /// SHA-256 of the stored file, in hexadecimal.
     pub sha256: String,
 }
 
@@ -98,22 +101,22 @@ fn is_first(attempt: &u32) -> bool {
 }
 
 impl Manifest {
-    /// Of a backup that begins now.
+    /// Creates the manifest of a backup that starts now.
     #[must_use]
     pub fn begin(name: &str, cluster: Uuid, now_ms: u64) -> Self {
         let (format, name) = (String::from(FORMAT), name.to_owned());
         Self { format, name, cluster, began_at: rfc3339(now_ms), ..Self::default() }
     }
 
-    /// That of the finished backup in a folder, if there is one.
+    /// Reads the manifest of the complete backup in `folder`, if there is one.
     ///
     /// # Errors
-    /// [`Error`]; [`Error::Invalid`] if it was written by a later version.
+    /// Fails with [`Error`], which is [`Error::Invalid`] if a later version wrote the manifest.
     pub async fn read(folder: &Folder) -> Result<Option<Self>, Error> {
         Self::read_as(folder, MANIFEST).await
     }
 
-    /// That of a backup in a folder that is being written, or was.
+    /// Reads the manifest of a running or interrupted backup in `folder`.
     pub(crate) async fn read_unfinished(folder: &Folder) -> Result<Option<Self>, Error> {
         Self::read_as(folder, UNFINISHED).await
     }
@@ -135,12 +138,12 @@ impl Manifest {
         serde_json::from_value(value).map(Some).map_err(damaged)
     }
 
-    /// Keeps how far a backup is.
+    /// Records the progress of an incomplete backup.
     pub(crate) async fn write_unfinished(&self, folder: &Folder) -> Result<(), Error> {
         folder.child(UNFINISHED).write(self.text()).await
     }
 
-    /// Makes a backup of the files in a folder.
+    /// Writes the final manifest, which completes the backup.
     pub(crate) async fn write(&self, folder: &Folder) -> Result<(), Error> {
         folder.child(MANIFEST).write(self.text()).await
     }
@@ -149,25 +152,25 @@ impl Manifest {
         serde_json::to_vec_pretty(self).unwrap_or_default().into()
     }
 
-    /// Removes the backup in a folder: the manifest first, so that what is left at any moment is a whole backup or none.
+    /// Deletes the backup in `folder`. The manifest is deleted first, so that a partly deleted backup never appears complete.
     pub(crate) async fn remove(folder: &Folder) -> Result<(), Error> {
         folder.child(MANIFEST).remove().await?;
         folder.remove_backup().await
     }
 
-    /// Whether it was dated by a clock that was ahead, so that nobody can tell how old it is.
+    /// Returns whether the backup is timestamped in the future, so that its real age is unknown.
     #[must_use]
     pub fn is_of_future(&self, now_ms: u64) -> bool {
         self.began_at > rfc3339(now_ms + CLOCKS_APART_MAX_MS)
     }
 
-    /// Whether a file belongs to it, or says what does.
+    /// Returns whether `file` is the manifest or one of the files that it lists.
     pub(crate) fn names(&self, file: &str) -> bool {
         file == MANIFEST || self.files.iter().any(|own| own.name == file)
     }
 }
 
-/// The finished backups in a folder, the newest first.
+/// Lists the complete backups in `folder`, newest first.
 ///
 /// # Errors
 /// [`Error`].
@@ -177,19 +180,19 @@ pub async fn backups(folder: &Folder) -> Result<Vec<Manifest>, Error> {
     Ok(found)
 }
 
-/// Those that were begun in a folder and are not complete.
+/// Lists the incomplete backups in `folder`.
 pub(crate) async fn unfinished(folder: &Folder) -> Result<Vec<Manifest>, Error> {
     let read = |place: Folder| async move {
         match Manifest::read(&place).await? {
             None => Manifest::read_unfinished(&place).await,
-            // A store that allows no deletion keeps what the complete one has noted on its way.
+            // In a store that forbids deletion, a complete backup still has its `unfinished.json`.
             Some(_) => Ok(None),
         }
     };
     read_each(folder, read).await
 }
 
-/// What each folder in one says, by the name that it has now.
+/// Reads the manifest in each subdirectory, and sets its name to the subdirectory's current name.
 async fn read_each<F>(folder: &Folder, read: impl Fn(Folder) -> F) -> Result<Vec<Manifest>, Error>
 where
     F: Future<Output = Result<Option<Manifest>, Error>>,
@@ -203,10 +206,10 @@ where
     Ok(found.into_iter().flatten().collect())
 }
 
-/// Reads all files of a backup again, and decrypts them if it can. Returns what is wrong with each that is damaged.
+/// Reads and verifies all files of a backup, and decrypts them if `identity` is given. Returns an error for each corrupt file.
 ///
 /// # Errors
-/// [`Error`] when one cannot be read.
+/// Fails with [`Error`] if a file cannot be downloaded.
 pub async fn verify(
     folder: &Folder,
     manifest: &Manifest,
@@ -239,7 +242,7 @@ pub async fn verify(
     Ok(damaged)
 }
 
-/// The name of a backup that begins at this time.
+/// Returns the default name of a backup that starts at this time.
 #[must_use]
 pub fn name_at(now_ms: u64) -> String {
     rfc3339(now_ms).replace(['-', ':'], "")

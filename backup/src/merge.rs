@@ -1,4 +1,4 @@
-//! What several holders have of the same hash slots, as one: key by key, in the order of the ring.
+//! Merges the exports of the same hash slots from several replicas, key by key, in ring order.
 
 use crate::cluster::Pages;
 use crate::pace::Pace;
@@ -9,29 +9,29 @@ use dynamo::token::Token;
 use std::sync::Arc;
 use std::vec::IntoIter;
 
-/// Some hash slots, from several holders.
+/// The merged exports of some hash slots from several replicas.
 pub(crate) struct Merged {
     view: Arc<RingView>,
     parts: Vec<Part>,
     pace: Arc<Pace>,
 }
 
-/// What one holder has.
+/// The export of one replica.
 struct Part {
     pages: Box<dyn Pages>,
     items: IntoIter<(Bytes, Bytes)>,
-    /// Its next key, with its place on the ring.
+    /// The next item: its token, key and object.
     next: Option<(Token, Bytes, Bytes)>,
 }
 
 impl Merged {
-    /// `pages`: of the same slots, one of each holder.
+    /// `pages` has one export of the same slots from each replica.
     pub(crate) fn new(view: Arc<RingView>, pages: Vec<Box<dyn Pages>>, pace: Arc<Pace>) -> Self {
         let part = |pages| Part { pages, items: Vec::new().into_iter(), next: None };
         Self { view, parts: pages.into_iter().map(part).collect(), pace }
     }
 
-    /// The next key as it is stored, and its object; `None`: that was all.
+    /// Returns the next stored key and its merged object, or `None` at the end.
     pub(crate) async fn next(&mut self) -> Result<Option<(Bytes, Object)>, String> {
         for part in &mut self.parts {
             part.fill(&self.view, &self.pace).await?;
@@ -55,7 +55,7 @@ impl Merged {
         Ok(merged.map(|merged| (key, merged)))
     }
 
-    /// Has these keys come again, after all have come.
+    /// Fetches `keys` again, so that `next` returns them. Call it only after `next` has returned `None`.
     pub(crate) async fn again(&mut self, mut keys: Vec<Bytes>) -> Result<(), String> {
         keys.sort_by_cached_key(|key| (self.view.token(key), key.clone()));
         for part in &mut self.parts {
@@ -67,7 +67,7 @@ impl Merged {
 }
 
 impl Part {
-    /// Finds its next key.
+    /// Loads the next item, and fetches a page if necessary.
     async fn fill(&mut self, view: &RingView, pace: &Pace) -> Result<(), String> {
         while self.next.is_none() {
             if let Some((key, object)) = self.items.next() {

@@ -1,4 +1,5 @@
-//! What a cluster knows of the restore, or the copy of another server, that fills it, or has.
+//! The restore marker: a record in the cluster that describes the restore or live migration that is loading its data, or has
+//! loaded it.
 
 use crate::fill::persistently;
 use crate::manifest::rfc3339;
@@ -9,53 +10,53 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-/// Under this name it knows it.
+/// Name under which the restore marker is stored.
 const NOTE: &str = "restored";
 
-/// See the module.
+/// The restore marker, which records the source and progress of a restore or live migration.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Note {
-    /// As it was asked for.
+    /// URL of the source, as it was specified.
     pub from: String,
-    /// Name of the backup; empty: of a file of a Redis.
+    /// Name of the backup, or empty for an RDB file.
     pub(crate) name: String,
-    /// Tells it from another one that takes its place. Earlier versions did not note it.
+    /// Distinguishes the source from a later one at the same location. Earlier versions did not record it.
     #[serde(default)]
     pub(crate) version: String,
-    /// How many of its files are in the cluster. While the cluster is made equal to a backup that it was not empty for, none.
+    /// Number of files that have been restored. It is zero while a non-empty cluster is being synchronized with a backup.
     pub(crate) files: usize,
-    /// Whether all is.
+    /// Whether the restore or migration is complete.
     pub is_done: bool,
-    /// When it began.
+    /// Start time.
     pub at: String,
-    /// Whose attempts go on with it.
+    /// ID of the run whose attempts may resume it.
     #[serde(default)]
     pub run: String,
-    /// UID of the cluster. Another one may have taken its volumes over, with what clients have written.
+    /// UID of the cluster. Another cluster may have adopted its volumes, including data that clients have written.
     #[serde(default)]
     pub(crate) cluster: String,
-    /// Whether it is being made equal to a backup, and holds parts of others until that is done.
+    /// Whether the cluster is being synchronized with a backup. Until that completes, it contains parts of other backups.
     #[serde(default)]
     pub(crate) equalizes: bool,
-    /// The last backup that it was made equal to, if it follows those of another cluster.
+    /// For a standby, the last backup that it was synchronized with.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) followed: Option<Followed>,
 }
 
-/// A backup that a cluster was made equal to.
+/// A backup that a standby was synchronized with.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Followed {
-    /// UID of the cluster that has made it.
+    /// UID of the cluster that took the backup.
     pub(crate) cluster: Uuid,
     /// See [`Manifest::data`].
     pub(crate) data: Uuid,
-    /// When it began; empty: the first one is not complete.
+    /// Start time of the backup, or empty if the first synchronization is incomplete.
     pub(crate) began_at: String,
-    /// Keys in it.
+    /// Number of keys in the backup.
     pub(crate) keys: u64,
-    /// Whether the cluster still is equal to it: another one may have been begun since.
+    /// Whether the standby still matches this backup. It does not once synchronization with the next one has started.
     pub(crate) is_whole: bool,
 }
 
@@ -65,39 +66,40 @@ impl Followed {
         Self { cluster: *cluster, data: *data, began_at: began_at.clone(), keys: *keys, is_whole: true }
     }
 
-    /// The first backup of the same cluster, to which none was made equal yet.
+    /// Returns the state of a standby of this backup's cluster before its first synchronization is complete.
     pub(crate) fn none_of(manifest: &Manifest) -> Self {
         Self { cluster: manifest.cluster, data: manifest.data, ..Self::default() }
     }
 
-    /// Whether a backup is of the same cluster, or of one that goes on with its volumes.
+    /// Returns whether a backup is from the same cluster, or from one that has adopted its volumes.
     pub(crate) fn is_of_same(&self, manifest: &Manifest) -> bool {
         manifest.cluster == self.cluster || !self.data.is_nil() && manifest.data == self.data
     }
 
-    /// What was acknowledged before is there, once the newest backup is complete.
+    /// Returns the recovery point: once the current synchronization is complete, the standby has every write that was
+    /// acknowledged before it.
     pub(crate) fn up_to(&self) -> Option<String> {
         (!self.began_at.is_empty()).then(|| self.began_at.clone())
     }
 }
 
 impl Note {
-    /// Of what begins now to fill a cluster, and is no backup.
+    /// Creates the marker for a load that starts now. The fields that describe a backup are left empty.
     #[must_use]
     pub fn begin(from: String, run: String, now_ms: u64) -> Self {
         Self { from, run, at: rfc3339(now_ms), ..Self::default() }
     }
 }
 
-/// What a cluster knows of what fills it, or has.
+/// Reads the cluster's restore marker. An incomplete marker of another cluster is ignored.
 ///
 /// # Errors
-/// [`Error::Cluster`] when it does not say so for minutes.
+/// Fails with [`Error::Cluster`] if the read keeps failing for minutes.
 pub async fn noted(store: &dyn KeyValue) -> Result<Option<Note>, Error> {
     let read = || async { Ok(rdb::note(store, NOTE).await?) };
     let text = persistently(read).await?.map_err(Error::Cluster)?;
     let note: Option<Note> = text.and_then(|text| serde_json::from_slice(&text).ok());
-    // Earlier versions did not note the cluster.
+    // Earlier versions did not record the cluster.
     let is_own = |note: &Note| note.is_done || note.cluster.is_empty() || note.cluster == uid_of(store);
     Ok(note.filter(is_own))
 }
@@ -106,10 +108,10 @@ pub(crate) fn uid_of(store: &dyn KeyValue) -> String {
     store.ring().map(|view| view.ring().cluster.to_string()).unwrap_or_default()
 }
 
-/// Has a cluster know it.
+/// Stores the restore marker in the cluster.
 ///
 /// # Errors
-/// [`Error::Cluster`] when it does not take the note for minutes.
+/// Fails with [`Error::Cluster`] if the write keeps failing for minutes.
 pub async fn write_note(store: &dyn KeyValue, note: &Note) -> Result<(), Error> {
     let note = Note { cluster: uid_of(store), ..note.clone() };
     let text = Bytes::from(serde_json::to_vec(&note).unwrap_or_default());

@@ -1,14 +1,14 @@
-//! How fast a backup reads.
+//! The rate limit for a backup's reads.
 
 use dynamo::limiter::TokenBucket;
 use parking_lot::Mutex;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Another limit is heeded after so long at most.
+/// Maximum time until a changed limit takes effect.
 const WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// Keeps what is read below a limit, which may change meanwhile.
+/// A rate limiter whose limit can change at any time.
 pub(crate) struct Pace {
     bytes_per_second: Box<dyn Fn() -> u64 + Send + Sync>,
     started: Instant,
@@ -21,7 +21,7 @@ impl Pace {
         Self { bytes_per_second, started: Instant::now(), bucket: Mutex::default() }
     }
 
-    /// Counts bytes that were read, and waits until more may be.
+    /// Records bytes that were read, and waits until the limit allows more.
     pub(crate) async fn take(&self, bytes: u64) {
         self.bucket.lock().take(bytes);
         loop {

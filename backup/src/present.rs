@@ -1,5 +1,5 @@
-//! What a cluster holds that is made equal to a backup. It is read as far as the backup has come, so that only what differs is written,
-//! and what the backup lacks is deleted.
+//! The existing keys of a cluster that is being synchronized with a backup. They are read in step with the backup, so that only
+//! differences are written, and keys that the backup lacks are deleted.
 
 use crate::Error;
 use crate::cluster::Cluster;
@@ -15,26 +15,26 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio_util::task::AbortOnDropHandle;
 
-/// How often hash slots are read of which a holder was lost meanwhile.
+/// Maximum number of retries for a span of hash slots, for example after a replica failed during the read.
 const ATTEMPTS_MAX: u32 = 20;
 
-/// Tells what a key holds, and until when, from anything else that it may hold.
+/// A digest of a key's value and expiry.
 type Sum = [u8; 16];
 
-/// See the module.
+/// Digests of the cluster's keys, read on demand in hash slot order.
 pub(crate) struct Present {
     reader: Arc<Reader>,
-    /// Hash slots that are read at a time.
+    /// Number of hash slots that are read at a time.
     span: u16,
-    /// The first one that was not read.
+    /// First hash slot that has not been read.
     next: u16,
-    /// By hash slot, the keys that the backup has not named yet.
+    /// The keys that have not appeared in the backup yet, by hash slot.
     keys: BTreeMap<u16, HashMap<Key, Sum>>,
-    /// The code of all libraries of functions that were read.
+    /// Source code of all function libraries that were read.
     pub(crate) libraries: Vec<Bytes>,
 }
 
-/// What is kept of keys that were read.
+/// The digests and libraries from a batch of keys.
 #[derive(Default)]
 struct Sums {
     keys: Vec<(Key, Sum)>,
@@ -45,7 +45,7 @@ struct Sums {
 impl Batch for Sums {
     fn add(&mut self, item: Item) {
         let sum = sum_of(&item);
-        // The name was a part of all that had come with it.
+        // Copy the name, so that it does not retain the whole response buffer.
         let key = Key { database: item.database, name: Bytes::copy_from_slice(&item.key) };
         self.bytes += key.name.len() + size_of::<(Key, Sum)>();
         self.keys.push((key, sum));
@@ -71,17 +71,17 @@ fn sum_of(item: &Item) -> Sum {
     sum
 }
 
-/// Whether a cluster has a key of the backup.
+/// How a key in the cluster compares with the backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Found {
     No,
-    /// It holds something else, or the same in another order.
+    /// It has a different value, or the same elements in a different order.
     Other,
     Same,
 }
 
 impl Present {
-    /// Nothing is read yet.
+    /// Waits until the cluster can be read. No keys are read yet.
     pub(crate) async fn open(
         cluster: Arc<dyn Cluster>,
         wait_max: Duration,
@@ -92,7 +92,7 @@ impl Present {
         Ok(Self { reader, span, next: 0, keys: BTreeMap::new(), libraries: Vec::new() })
     }
 
-    /// Looks a key of the backup up. It is named once.
+    /// Compares a key from the backup with the cluster. Each key may be looked up only once.
     pub(crate) async fn find(&mut self, item: &Item) -> Result<Found, Error> {
         let key = Key { database: item.database, name: item.key.clone() };
         let slot = key.slot();
@@ -105,7 +105,7 @@ impl Present {
         })
     }
 
-    /// Hands out all keys of the hash slots before this one that were not looked up.
+    /// Removes and returns the keys in the hash slots below `end` that were not looked up.
     pub(crate) async fn take_before(&mut self, end: u16) -> Result<Vec<Key>, Error> {
         self.read_before(end).await?;
         let left = self.keys.split_off(&end);

@@ -1,70 +1,70 @@
-//! How far a backup or a restore is, for people and for the operator.
+//! Progress reports of a backup or restore, for users and for the operator.
 
 use parking_lot::Mutex;
 use serde::Serialize;
 use std::sync::Arc;
 
-/// Shared by those who work and those who ask. Clones are handles of the same.
+/// A shared handle to the progress report. Clones refer to the same report.
 #[derive(Clone, Debug, Default)]
 pub struct Progress(Arc<Mutex<Report>>);
 
-/// What there is to say.
+/// A progress report.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Report {
-    /// What is being done.
+    /// The current phase.
     pub phase: Phase,
-    /// Of the backup.
+    /// Name of the backup.
     pub name: String,
-    /// Keys written.
+    /// Number of keys written.
     pub keys: u64,
-    /// Keys there are to write, about; `None`: that is not known.
+    /// Approximate number of keys to write, if it is known.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub keys_total: Option<u64>,
-    /// Bytes written, compressed.
+    /// Number of bytes written, after compression.
     pub bytes: u64,
-    /// Keys that were there, and were left as they are.
+    /// Number of existing keys that were left unchanged.
     pub kept: u64,
-    /// Keys that could not be written; the log names them.
+    /// Number of keys that could not be written. The log lists them.
     pub skipped: u64,
-    /// Whether it is a backup that was made while data was lost.
+    /// Whether the backup was taken during an unconfirmed data loss.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub after_loss: bool,
-    /// Which cluster has taken over from the one that was backed up.
+    /// Describes the standby that was promoted to replace the cluster being backed up, if there is one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub taken_over: Option<String>,
-    /// When the last backup began that a cluster was made equal to, if it follows those of another one.
+    /// For a standby, the start time of the last backup that it was synchronized with.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub up_to: Option<String>,
-    /// What it waits for, why it has failed, or what it has left undone.
+    /// The reason for waiting or failing, or a description of work that was left undone.
     pub message: String,
 }
 
-/// What is being done.
+/// The phase of a backup or restore.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub enum Phase {
-    /// For nodes that are away.
+    /// Waiting, for example for unreachable nodes.
     #[default]
     Waiting,
     /// Reading and writing.
     Running,
-    /// Everything is written.
+    /// Completed successfully.
     Succeeded,
-    /// It has ended before.
+    /// Stopped before completion.
     Failed,
 }
 
 impl Progress {
-    /// Changes what there is to say.
+    /// Updates the report.
     pub fn update(&self, change: impl FnOnce(&mut Report)) {
         change(&mut self.0.lock());
     }
 
-    /// What there is to say now.
+    /// Returns the current report.
     #[must_use]
     pub fn report(&self) -> Report {
         let report = self.0.lock().clone();
-        // Clients write meanwhile: a total that was exceeded says nothing.
+        // Clients write meanwhile, so the count may exceed the total, which is then meaningless.
         let keys_total = report.keys_total.filter(|total| *total >= report.keys);
         Report { keys_total, ..report }
     }

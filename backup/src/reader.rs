@@ -1,4 +1,4 @@
-//! Reading all keys of a cluster, hash slot by hash slot, from as many holders of each as a read asks.
+//! Reads all keys of a cluster, one hash slot after another, each from a read quorum of its replicas.
 
 use crate::Error;
 use crate::cluster::{Cluster, MemberStatus};
@@ -22,30 +22,31 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-/// Keys that are handed on together, in bytes, give or take one.
+/// Size of a batch of keys, in bytes. It may be exceeded by one key.
 const BATCH_BYTES: usize = 1 << 20;
-/// About as much is read at a time, in bytes, so that files can end between hash slots.
+/// Approximate size of a span of hash slots that is read at a time, in bytes. Files can end at the boundaries between spans.
 const SPAN_BYTES: u64 = 32 << 20;
-/// Most hash slots that are read at a time. Some collections come behind all other keys of these, so a key may come behind one whose hash
-/// slot is higher, by less than this.
+/// Maximum number of hash slots in a span. Some collections are deferred to the end of their span, so keys can be out of order by
+/// less than this many slots.
 pub(crate) const SPAN_SLOTS_MAX: u16 = SLOTS / 16;
-/// Pause between two questions to members that are away, or keep writes for others.
+/// Interval between polls of members that are unreachable or still store hints.
 pub(crate) const LOOK_PAUSE: Duration = Duration::from_millis(500);
-/// How long the snapshots of a partition are asked for. Then the backup checks whether it has lost them.
+/// How long exports from the snapshots of a partition are retried. After that, the backup checks whether it has lost its
+/// snapshots.
 const SNAPSHOT_WAIT_MAX: Duration = Duration::from_secs(2);
 
-/// What is made of keys that were read.
+/// Accumulates keys that were read.
 pub(crate) trait Batch: Default + Send + 'static {
     fn add(&mut self, item: Item);
 
-    /// A key that is there only since something was taken from it.
+    /// Adds a key that exists only to hold moved data.
     fn add_taken(&mut self, item: Item) {
         self.add(item);
     }
 
     fn add_library(&mut self, code: &[u8]);
 
-    /// How much it takes, about.
+    /// Returns the approximate size of the batch.
     fn bytes(&self) -> usize;
 }
 
@@ -80,7 +81,7 @@ fn limit_of(cluster: &dyn Cluster, limit: Option<u64>) -> u64 {
     limit.or_else(of_ring).unwrap_or(dynamo::ring::COPY_BYTES_PER_SECOND)
 }
 
-/// How many hash slots are read at a time, of a cluster that holds so many bytes.
+/// Returns the number of hash slots in a span, for a cluster with `bytes` of data.
 pub(crate) fn span_slots(bytes: u64) -> u16 {
     let slots = SPAN_BYTES.saturating_mul(SLOTS.into()) / bytes.max(1);
     u16::try_from(slots).unwrap_or(SLOTS).clamp(1, SPAN_SLOTS_MAX)
@@ -90,14 +91,14 @@ pub(crate) fn span_slots(bytes: u64) -> u16 {
 pub(crate) struct Reader {
     pub(crate) cluster: Arc<dyn Cluster>,
     kept: Mutex<Kept>,
-    /// `None`: the current data is read.
+    /// `None` if the current data is read.
     snapshots: Mutex<Option<Snapshots>>,
     pace: Arc<Pace>,
     pub(crate) wait_max: Duration,
 }
 
 impl Reader {
-    /// `limit`: bytes that are read in a second at most; `None`: what the ring says of copying.
+    /// `limit` is the maximum read rate in bytes per second. `None` uses the ring's rate limit for copying.
     pub(crate) fn new(cluster: Arc<dyn Cluster>, limit: Option<u64>, wait_max: Duration) -> Self {
         let asked = cluster.clone();
         let pace = Arc::new(Pace::new(move || limit_of(&*asked, limit)));
@@ -108,17 +109,17 @@ impl Reader {
         self.snapshots.lock().clone()
     }
 
-    /// Reads from these snapshots from now on, or from the current data.
+    /// Reads from these snapshots from now on or, with `None`, from the current data.
     pub(crate) fn read_from(&self, snapshots: Option<Snapshots>) {
         *self.snapshots.lock() = snapshots;
     }
 
-    /// The hints from before the backup that members still have.
+    /// Returns the hints from before the backup that members still store.
     pub(crate) fn hints(&self) -> Kept {
         self.kept.lock().clone()
     }
 
-    /// Asks the members that have not said yet that they keep no writes from before. Returns what all say that answer.
+    /// Queries the status of all members, and records their hints. Returns the statuses of those that respond.
     pub(crate) async fn look(&self, view: &RingView) -> BTreeMap<MemberIndex, MemberStatus> {
         let members = view.ring().members.iter().filter(|member| !member.gone);
         let asked = members.map(|member| async move { (member, self.cluster.look(member.index).await) });
@@ -135,7 +136,7 @@ impl Reader {
         looks
     }
 
-    /// Waits until each partition can be read. Returns how many bytes the cluster holds, copies included.
+    /// Waits until each partition can be read. Returns the size of the cluster's data in bytes, including all replicas.
     pub(crate) async fn wait_for_holders(&self, progress: &Progress) -> Result<u64, Error> {
         let until = Instant::now() + self.wait_max;
         loop {
@@ -157,7 +158,7 @@ impl Reader {
         self.cluster.ring().ok_or_else(no_ring)
     }
 
-    /// Why some partition cannot be read; `None`: all can.
+    /// Returns why some partition cannot be read, or `None` if all can.
     fn missing(&self, view: &RingView) -> Option<String> {
         let (ring, kept) = (view.ring(), self.kept.lock());
         let mut choices = ring.partitions.iter().map(|placement| kept.choose(ring, placement));
@@ -168,7 +169,7 @@ impl Reader {
         Some(format!("too few holders have all that was acknowledged; these nodes {why}: {}", names.join(", ")))
     }
 
-    /// Reads a span of hash slots, each whole, for the backup of this number.
+    /// Reads a span of whole hash slots into `batches`. `number` identifies the backup for which the nodes retain moved data.
     pub(crate) async fn read<B: Batch>(
         self: Arc<Self>,
         span: RangeInclusive<u16>,
@@ -189,13 +190,13 @@ impl Reader {
                 if let Some(item) = items.add(stored, object).map_err(unreadable)? {
                     batch.add(item);
                 }
-                // Nobody waits for it any more.
+                // If the send fails, the receiver has been dropped, so stop reading.
                 if batch.bytes() >= BATCH_BYTES && batches.send(std::mem::take(&mut batch)).await.is_err() {
                     return Ok(());
                 }
             }
             items.libraries().iter().for_each(|code| batch.add_library(code));
-            // One at a time, since each may be large.
+            // Fetch the keys that data was moved out of, one at a time, because each may be large.
             for source in taken.sources() {
                 merged.again(vec![source]).await.map_err(Error::Cluster)?;
                 while let Some((source, object)) = merged.next().await.map_err(Error::Cluster)? {
@@ -226,7 +227,8 @@ impl Reader {
         Ok(())
     }
 
-    /// Has enough holders export slots from `first` on, as far as they are of one partition. Returns the last of them.
+    /// Starts exports on enough replicas, from slot `first` up to `last` or the end of its partition. Also returns the last
+    /// exported slot.
     async fn open(&self, first: u16, last: u16) -> Result<(Merged, u16), Error> {
         let snapshots = self.snapshots();
         let cut = snapshots.as_ref().map(|snapshots| &snapshots.cut);

@@ -1,4 +1,4 @@
-//! Putting a backup, or a file of a Redis, into a cluster.
+//! Restores a backup or a Redis RDB file into a cluster.
 
 use crate::cluster::Cluster;
 use crate::encryption::Identity;
@@ -18,36 +18,37 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// What is restored, and how.
+/// Options for a restore.
 #[derive(Clone, Debug, Default)]
 pub struct RestoreOptions {
-    /// Only keys that match this pattern, in the place of those that are there. Then the cluster need not be empty.
+    /// Restore only the keys that match this pattern, replacing existing ones. The cluster then does not have to be empty.
     pub keys: Option<Bytes>,
-    /// Only keys that the cluster does not have. It need not be empty either.
+    /// Restore only the keys that the cluster does not have. The cluster then does not have to be empty.
     pub only_missing: bool,
-    /// How long members that are away are waited for.
+    /// How long to wait for unreachable members.
     pub wait_max: Duration,
-    /// Secret key of an encrypted backup.
+    /// Private key for an encrypted backup.
     pub identity: Option<Identity>,
-    /// No client was let in yet: what another restore has written, and has not completed, may be removed.
+    /// Asserts that no client has been admitted yet, so the data of another, incomplete restore may be deleted.
     pub anew: bool,
-    /// Tells whose attempt this is: only the same goes on with what it has begun, for clients may have been let in since.
+    /// Run ID. Only the same run may resume an incomplete restore, because otherwise clients may have been admitted since.
     pub run: String,
-    /// Goes on with each newer backup of the same cluster, until it is interrupted. One without this takes over.
+    /// Run as a standby: restore each newer backup of the same cluster until interrupted. A restore without this option promotes
+    /// the standby.
     pub follow: bool,
 }
 
 impl RestoreOptions {
-    /// Whether the cluster is to hold the backup and nothing else.
+    /// Returns whether this is a full restore, after which the cluster contains only the backup.
     fn fills(&self) -> bool {
         self.keys.is_none() && !self.only_missing
     }
 }
 
-/// What is to be restored.
+/// The source of a restore.
 pub(crate) enum Source {
     Backup(Folder, Box<Manifest>),
-    /// A file of a Redis.
+    /// A Redis RDB file, with its size.
     Rdb(Folder, u64),
 }
 
@@ -68,30 +69,31 @@ impl Source {
 }
 
 impl Note {
-    /// Whether it is about this, so that it can be gone on with.
+    /// Returns whether the marker refers to `source`, so that its restore can be resumed.
     pub(crate) fn is_of(&self, source: &Source) -> bool {
         self.name == source.name() && (self.version.is_empty() || self.version == source.version())
     }
 }
 
-/// What there is to do.
+/// A restore that is ready to run.
 struct Begun {
     source: Source,
     note: Note,
-    /// Whether the cluster may hold keys that the source lacks.
+    /// Whether the cluster may contain keys that the source lacks.
     holds_others: bool,
 }
 
-/// Restores what is at `from`: a backup, the newest of a folder of backups (also as `…/latest`), or a file that ends in `.rdb`.
+/// Restores from `from`, which is a backup, a file that ends in `.rdb`, or a backup directory. For a directory or `…/latest`, the
+/// latest backup is restored.
 ///
-/// Unless keys are chosen, it writes only into a cluster without keys, or one that it has begun to fill itself; and, if it may begin
-/// [anew](RestoreOptions::anew), in the place of what another restore has begun. What cannot be stored is named in the log and
-/// counted; what has expired is left out.
+/// Unless keys are selected, the cluster must be empty or contain only data from an earlier attempt of this restore. With
+/// [`anew`](RestoreOptions::anew), it may also contain data from another incomplete restore, which is replaced. Keys that cannot
+/// be stored are logged and counted, and expired keys are skipped.
 ///
-/// A cluster that has [followed](RestoreOptions::follow) backups is made equal to the newest one, whatever it holds, and takes over.
+/// A [standby](RestoreOptions::follow) is synchronized with the newest backup, regardless of its contents, and is then promoted.
 ///
 /// # Errors
-/// [`Error`]. The same restore can be run again, and goes on.
+/// Fails with [`Error`]. Running the same restore again resumes it.
 pub async fn restore(
     cluster: Arc<dyn Cluster>,
     store: Arc<dyn KeyValue>,
@@ -106,13 +108,15 @@ pub async fn restore(
     if let Some(followed) = &note.followed {
         Takeover::leave(from.1, followed, &*store, progress).await;
     }
-    // A backup that was followed may be named itself now. By that name, the same restore finds that it is done.
+    // The URL may now name the standby's last backup instead of its directory. Record this URL, so that a repeated restore finds
+    // that it is done.
     from.0.clone_into(&mut note.from);
     note.is_done = true;
     write_note(&*store, &note).await
 }
 
-/// Restores what the cluster lacks. Returns what is to be noted once clients are let in; `None`: nothing is.
+/// Restores the data that the cluster lacks. Returns the marker to complete before clients are admitted, or `None` if there is
+/// none to write.
 pub(crate) async fn catch_up(
     cluster: &Arc<dyn Cluster>,
     store: &Arc<dyn KeyValue>,
@@ -125,7 +129,8 @@ pub(crate) async fn catch_up(
     let own = known.as_ref().filter(|known| !known.is_done && (known.run == options.run || options.anew));
     let followed = own.and_then(|own| own.followed.as_ref());
     progress.update(|report| report.up_to = followed.and_then(Followed::up_to));
-    // One that follows backups is compared with them, whether all of its nodes answer or not. Else it has to be certain that it is empty.
+    // A standby is compared with the backup, which does not need all of its nodes. Any other cluster must be provably empty,
+    // which does.
     if followed.is_none() {
         wait_for_all(&**cluster, options.wait_max, progress).await?;
     }
@@ -177,7 +182,7 @@ pub(crate) async fn catch_up(
     Ok(Some(note))
 }
 
-/// What is at a place, or the backup there that was begun to be restored.
+/// Finds the source at a URL. If a restore from that URL is incomplete, returns the backup that it had started with.
 async fn find_again(
     (url, folder): (&str, &Folder),
     begun: Option<&Note>,
@@ -187,14 +192,14 @@ async fn find_again(
     let own = begun.filter(|begun| begun.from == url);
     let found = find(folder, own.map_or("", |own| &own.name), now_ms).await;
     match found {
-        // The backup that it had begun with is gone, and there may be another.
+        // The backup that the restore had started with is gone, but there may be another.
         Err(Error::Invalid(_)) if own.is_some() && options.anew => find(folder, "", now_ms).await,
         found => found,
     }
 }
 
-/// Sees to it that the source may be restored. `known`: what the cluster knows of the restore before. `own`: the same, if this one may go on
-/// with it.
+/// Checks that the source may be restored, and prepares the cluster. `known` is the marker of the previous restore. `own` is the
+/// same marker if this run may resume that restore.
 async fn begin(
     store: &dyn KeyValue,
     url: &str,
@@ -223,11 +228,11 @@ async fn begin(
     if !options.fills() || !is_certain && !rdb::holds_keys(store).await.map_err(cluster_error)? {
         return Ok(Begun { source, note, holds_others: false });
     }
-    // Only then clients were kept out, and all keys may go.
+    // Only `anew` guarantees that no client was admitted, so that all keys may be deleted.
     if let Some(own) = own.filter(|_| options.anew) {
         let is_backup = matches!(source, Source::Backup(..));
         if !is_backup {
-            // Whatever was complete is not from now on.
+            // Record first that no previously restored data is complete any more.
             write_note(store, &Note { equalizes: true, followed: None, ..own.clone() }).await?;
             make_room(store, &own.from, progress).await?;
         }
@@ -243,7 +248,8 @@ async fn begin(
     }))
 }
 
-/// Deletes all keys. Those of a file of a Redis come in any order, so that nothing tells which of them it lacks.
+/// Deletes all keys. The keys of a Redis RDB file are in arbitrary order, so they cannot be compared slot by slot to find those
+/// that it lacks.
 async fn make_room(store: &dyn KeyValue, from: &str, progress: &Progress) -> Result<(), Error> {
     tracing::warn!(from, "removing the part of another restore");
     progress
@@ -268,7 +274,7 @@ fn tell_begin(source: &Source, note: &Note, filling: bool, progress: &Progress) 
     });
 }
 
-/// Writes the files that the cluster does not have yet.
+/// Restores the files that have not been restored yet.
 async fn fill(filler: &Filler, source: &Source, note: &mut Note, filling: bool) -> Result<(), Error> {
     if filling {
         write_note(&*filler.store, note).await?;
@@ -296,8 +302,8 @@ async fn fill(filler: &Filler, source: &Source, note: &mut Note, filling: bool) 
     Ok(())
 }
 
-/// Makes a cluster that holds something else equal to a backup. After an interruption, this or any other backup is compared with it from
-/// the beginning.
+/// Synchronizes a non-empty cluster with a backup. After an interruption, the comparison with this or any other backup restarts
+/// from the beginning.
 async fn equalize(
     filler: &Filler,
     (folder, manifest): (&Folder, &Manifest),
@@ -325,7 +331,7 @@ async fn equalize(
     Ok(())
 }
 
-/// Why keys that somebody has asked for were not restored.
+/// Returns the error message for a selective restore that found no keys.
 fn found_nothing(source: &Source, options: &RestoreOptions) -> String {
     let holds = match source {
         Source::Backup(_, manifest) => {
@@ -337,7 +343,7 @@ fn found_nothing(source: &Source, options: &RestoreOptions) -> String {
     format!("nothing was restored: {holds}, and none that {}has not expired", wanted.unwrap_or_default())
 }
 
-/// Whether a backup can be decrypted.
+/// Checks that the backup can be decrypted.
 fn check_key(manifest: &Manifest, identity: Option<&Identity>) -> Result<(), Error> {
     let Some(key) = &manifest.encrypted_for else { return Ok(()) };
     let found = identity.map(|identity| identity.recipient().to_string());
@@ -351,10 +357,10 @@ fn check_key(manifest: &Manifest, identity: Option<&Identity>) -> Result<(), Err
     )))
 }
 
-/// Waits for members that are away: they may hold keys, so that the cluster only seems to be empty.
+/// Waits until all members respond. An unreachable member may have keys, so that the cluster only appears to be empty.
 ///
 /// # Errors
-/// [`Error::Cluster`] when one is away for too long.
+/// Fails with [`Error::Cluster`] if a member is unreachable for longer than `wait_max`.
 pub async fn wait_for_all(cluster: &dyn Cluster, wait_max: Duration, progress: &Progress) -> Result<(), Error> {
     let until = Instant::now() + wait_max;
     loop {
@@ -373,7 +379,8 @@ pub async fn wait_for_all(cluster: &dyn Cluster, wait_max: Duration, progress: &
     }
 }
 
-/// What is at a place. `begun`: name of the backup that was begun to be restored from there; empty: none was.
+/// Finds the source at `folder`. `begun` is the name of the backup whose restore from there is incomplete, or empty if there is
+/// none.
 async fn find(folder: &Folder, begun: &str, now_ms: u64) -> Result<Source, Error> {
     let missing = |what| Error::Invalid(format!("there is no {what} at {}", folder.path()));
     if folder.name().ends_with(".rdb") {
@@ -418,7 +425,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_backup_that_a_clock_has_dated_ahead_is_the_latest_only_if_it_is_the_only_one() {
+    async fn backup_dated_in_the_future_is_latest_only_if_there_is_no_other() {
         const NOW_MS: u64 = 1_800_000_000_000;
         let place = tempfile::tempdir().unwrap();
         let url = format!("file://{}", place.path().display());

@@ -1,5 +1,5 @@
-//! Which object store a URL names, with credentials and settings from the environment alone. No metadata service and no token of a
-//! pod is asked for them, unless `ANNULUS_CLOUD_IDENTITY` says so.
+//! Opens the object store for a URL, with credentials and settings from environment variables only. Metadata services and pod
+//! tokens are used only if `ANNULUS_CLOUD_IDENTITY` enables them.
 
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::azure::{AzureConfigKey, MicrosoftAzureBuilder};
@@ -10,14 +10,14 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Set to `true`, it allows other credentials than those in the environment: those of the pod, or of the machine.
+/// If this variable is `true`, the identity of the pod or machine may be used instead of credentials from the environment.
 const IDENTITY: &str = "ANNULUS_CLOUD_IDENTITY";
-/// Certificates, in PEM, of authorities that are trusted besides the usual ones: for an object store of one's own.
+/// Variable with additional trusted CA certificates in PEM format, for a self-hosted object store.
 const AUTHORITIES: &str = "ANNULUS_STORE_CA";
-/// How long one request may take. None sends or receives more than some MiB.
+/// Timeout for one request. No request transfers more than a few MiB.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The store of a URL with this scheme. Nothing is contacted yet.
+/// Opens the store for a URL with this scheme. No request is sent yet.
 pub(crate) fn open(
     scheme: &str,
     url: &str,
@@ -31,7 +31,7 @@ pub(crate) fn open(
     }
 }
 
-/// Settings of one kind of object store, by the names that it knows of those in the environment.
+/// Returns the environment variables that start with `prefix` and are known settings of one kind of object store.
 fn settings<'a, K: FromStr>(
     environment: &'a BTreeMap<String, String>,
     prefix: &'static str,
@@ -40,9 +40,9 @@ fn settings<'a, K: FromStr>(
     named.filter_map(|(name, value)| Some((name.to_ascii_lowercase().parse().ok()?, value)))
 }
 
-/// The authorities of public certificates are part of the program: images of nodes have no files of them.
+/// Returns the HTTP client's options. The public CA certificates are embedded, because the node image has no CA bundle.
 fn client_options(environment: &BTreeMap<String, String>) -> Result<ClientOptions, String> {
-    // It fails if there is one already, which is as good.
+    // This fails if a provider is already installed, which is fine.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let mut options = ClientOptions::new().with_timeout(REQUEST_TIMEOUT);
     for authority in webpki_root_certs::TLS_SERVER_ROOT_CERTS {
@@ -58,7 +58,8 @@ fn client_options(environment: &BTreeMap<String, String>) -> Result<ClientOption
     Ok(options)
 }
 
-/// Refuses to look for credentials elsewhere.
+/// Fails if no credentials are given and the cloud identity is not enabled, so that the client does not search for credentials
+/// elsewhere.
 fn check(environment: &BTreeMap<String, String>, are_given: bool, names: &str) -> Result<(), String> {
     if are_given || environment.get(IDENTITY).is_some_and(|value| value == "true") {
         return Ok(());
@@ -71,7 +72,7 @@ fn s3(url: &str, environment: &BTreeMap<String, String>) -> Result<impl ObjectSt
     for (key, value) in settings(environment, "AWS_") {
         match key {
             AmazonS3ConfigKey::Client(key) => options = options.with_config(key, value),
-            // The URL says which.
+            // The bucket comes from the URL.
             AmazonS3ConfigKey::Bucket => {}
             key => builder = builder.with_config(key, value),
         }

@@ -1,4 +1,4 @@
-//! The cluster knows of a backup that is under way, and keeps for it what clients move from one hash slot to another.
+//! Registers a running backup with the cluster, which then retains the data that clients move from one hash slot to another.
 
 use crate::Error;
 use crate::cluster::Cluster;
@@ -6,26 +6,28 @@ use crate::reader::LOOK_PAUSE;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// How long a cluster is asked that can be read. Then it takes no writes, as when its disks are full.
+/// How long these requests are retried. A readable cluster that fails them for longer accepts no writes, for example because its
+/// disks are full.
 const ASK_MAX: Duration = Duration::from_secs(20);
 const RENEW_PAUSE: Duration = Duration::from_secs(60);
 
-/// What is said of a backup that has no number at its end.
+/// The message for a backup that is not registered when it completes.
 pub(crate) const MOVES_NOT_KEPT: &str = "what clients have moved to another hash slot during the backup may be missing in it: the nodes took no writes, or had no room to keep it";
 
-/// The number of a backup that begins. `None`: it has none, which is better than no backup.
+/// Registers a backup, and returns its number. Returns `None` on failure, because an unregistered backup is better than none.
 pub(crate) async fn begin(cluster: &dyn Cluster) -> Option<u64> {
     let begun = patiently(|| cluster.begin_backup()).await;
     begun.inspect_err(|error| tracing::warn!(%error, "{MOVES_NOT_KEPT}")).ok()
 }
 
-/// Whether everything was kept for a backup so far.
+/// Renews a backup's registration. Returns whether all moved data has been retained so far.
 pub(crate) async fn goes_on(cluster: &dyn Cluster, number: Option<u64>) -> Result<bool, Error> {
     let Some(number) = number else { return Ok(false) };
     patiently(|| cluster.renew_backup(number)).await
 }
 
-/// Does the work of a backup, and says meanwhile that it goes on. Returns its number if everything was kept until the end.
+/// Runs `work`, and periodically renews the registration meanwhile. Returns the backup's number if all moved data was retained
+/// until the end.
 pub(crate) async fn during(
     cluster: &dyn Cluster,
     number: Option<u64>,
@@ -45,7 +47,7 @@ pub(crate) async fn during(
     Ok(number.filter(|_| is_kept))
 }
 
-/// Has nodes delete what they have kept. If they do not hear of it, they do so later.
+/// Tells the nodes to delete the retained data. If that fails, they delete it later.
 pub(crate) async fn end(cluster: &dyn Cluster, number: Option<u64>) {
     if let Some(number) = number
         && let Err(error) = cluster.end_backup(number).await

@@ -1,4 +1,4 @@
-//! Makes a cluster equal to a source, and keeps it so while the source changes.
+//! Synchronizes a cluster with a source, and keeps it in sync while the source changes.
 
 use super::follow::Changes;
 use super::link::SourceError;
@@ -12,72 +12,73 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Bytes of keys that are remembered, of those that have changed and of those that are to be compared. With more, all are compared.
+/// Size limit in bytes for each of the queues of changed keys and of keys to verify. If a queue overflows, all keys are compared.
 pub const WAITING_BYTES_MAX: usize = 64 << 20;
-/// Pause when there is nothing to do, and after a batch that the cluster did not take.
+/// Delay when there is no work, and delay after a batch that the cluster failed to write.
 const IDLE_PAUSE: Duration = Duration::from_millis(20);
 const FAILED_PAUSE: Duration = Duration::from_millis(500);
-/// A key is compared once it was not copied for so long.
+/// Time after its last copy at which a key is verified.
 const SETTLED: Duration = Duration::from_secs(1);
-/// A collection that takes longer to be written is held for so many times as long before it is copied again. Else one that changes all the
-/// time would hold up the others.
+/// If writing a collection takes longer than `LONG`, its next copy is delayed by `HELD_TIMES` that duration. Otherwise, a
+/// collection that changes constantly would starve the other keys.
 const LONG: Duration = Duration::from_millis(200);
 const HELD_TIMES: u32 = 20;
-/// Applications would have to wait for so long, or longer, if they were switched now.
+/// Replication lag above which the migration is reported as falling behind. A cutover would take at least this long.
 const BEHIND: Duration = Duration::from_secs(5);
-/// How often a key is found different, though it has not changed, before it is given up.
+/// Number of times that an unchanged key may fail verification before it is skipped.
 const DIFFERENT_MAX: u32 = 10;
-/// Of so many keys that is counted.
+/// Maximum number of keys for which failed verifications are counted.
 const DIFFERENT_KEYS_MAX: usize = 10_000;
-/// Pause between two comparisons of a source that tells of no changes.
+/// Interval between full comparisons of a source that reports no changes.
 const COMPARISON_PAUSE: Duration = Duration::from_secs(60);
-/// How often it is asked whether the copy is to end.
+/// Interval between checks for the cutover key.
 const SWITCH_PAUSE: Duration = Duration::from_millis(500);
-/// Keys that are named in the log, of each kind of loss; others are counted.
+/// Maximum number of keys that are logged by name, for each kind of data loss. Further keys are only counted.
 const NAMED_MAX: u64 = 1000;
 
-/// A walk over all keys.
+/// A scan over all keys.
 enum Pass {
-    /// Over those of the source. `compares`: the cluster may have some of them already.
+    /// Scans the source's keys. `compares` is set if the cluster may already have some of them.
     Source { cursor: Cursor, compares: bool },
-    /// Over those of the cluster, to find what the source has no more.
+    /// Scans the cluster's keys, to find those that the source no longer has.
     Target { place: u64 },
 }
 
-/// See the module. It outlives connections to the source.
+/// The state of a migration. It outlives connections to the source.
 pub struct Copier {
     store: Arc<dyn KeyValue>,
     changes: Changes,
     progress: Progress,
-    /// Copied since they have changed, and not compared yet.
+    /// Keys that were copied after a change, and have not been verified yet.
     copied: Waiting,
-    /// How often keys were found different without having changed.
+    /// For each key, how often it has failed verification without having changed.
     different: HashMap<Key, u32>,
     pass: Option<Pass>,
     pass_begun: Instant,
-    /// Whether all is to be compared once more after this pass.
+    /// Whether another full comparison must follow this pass.
     again: bool,
-    /// What the source had sent when it was found that the copy is to end.
+    /// The source's replication offsets when the cutover was detected.
     end: Option<Vec<u64>>,
     ends_at_once: bool,
     switch_asked: Instant,
-    /// Of this pass.
+    /// Number of keys scanned in this pass.
     seen: u64,
     lasting: u64,
-    /// Large collections, and until when they are not copied again.
+    /// Large collections, each with the time before which it is not copied again.
     held: HashMap<Key, Instant>,
-    /// Whether a key was different, or not taken, since this was reset.
+    /// Whether a key has differed or failed to be written since this flag was reset.
     differed: bool,
-    /// Why the cluster did not take a key.
+    /// Why the last write to the cluster failed.
     failure: Option<String>,
-    /// Whether the source may have changed unseen.
+    /// Whether changes on the source may have been missed.
     missed: bool,
-    /// Whether most keys may be deleted at first, if the source lacks them.
+    /// Whether the first pass may delete most of the cluster's keys if the source lacks them.
     pub may_shrink: bool,
 }
 
 impl Copier {
-    /// `is_empty`: the cluster holds no keys. `ends_at_once`: as soon as all is equal.
+    /// `is_empty` means that the cluster has no keys. With `ends_at_once`, the migration finishes as soon as all keys are in
+    /// sync.
     pub fn new(
         store: Arc<dyn KeyValue>,
         changes: Changes,
@@ -107,7 +108,8 @@ impl Copier {
         }
     }
 
-    /// Copies until all is equal and the copy is to end, or until the source is lost. `missed`: it may have changed unseen.
+    /// Copies until the cutover is requested and all keys are in sync, or until the connection to the source fails. `missed`
+    /// means that changes on the source may have been missed.
     pub async fn follow(&mut self, source: &mut Source, missed: bool) -> Result<(), SourceError> {
         self.end = None;
         self.missed |= missed;
@@ -116,18 +118,18 @@ impl Copier {
             self.check_loss(total).await?;
         }
         if std::mem::take(&mut self.missed) || self.pass.is_some() {
-            // A source that has started anew lists its keys in another order.
+            // Restart the pass, because a source that has restarted lists its keys in a different order.
             let fills = matches!(self.pass, Some(Pass::Source { compares: false, .. })) && self.seen == 0;
             self.begin_pass(!fills);
         }
         self.progress.update(|report| report.keys_total = Some(total));
         loop {
             source.check()?;
-            // From then on, only what expires may change at the source.
+            // Once the cutover offsets are reached, only expirations may change the source.
             let ends = self.end.as_ref().is_some_and(|offsets| source.has_told(offsets));
             self.differed = false;
             let (mut busy, catches_up) = self.copy_changed(source).await?;
-            // At its end it may leave keys that are to be deleted.
+            // The last step of a pass may queue keys for deletion, so the migration cannot finish in the same iteration.
             let passes = self.go_on(source).await?;
             busy |= passes;
             if catches_up {
@@ -141,7 +143,7 @@ impl Copier {
             if self.pass.is_none() && self.again {
                 self.begin_pass(true);
             }
-            // From now on, the cluster has what the source had.
+            // After the first complete pass, the cluster mirrors the source, so the data loss check applies again.
             self.may_shrink &= self.pass.is_some();
             let is_equal = self.copied.is_empty() && !self.differed || self.ends_at_once && self.failure.is_none();
             if ends && catches_up && !passes && self.pass.is_none() && is_equal {
@@ -157,8 +159,8 @@ impl Copier {
         }
     }
 
-    /// Fails if the source, which may have started anew, has lost its data: the cluster has the only copy of it then. What is deleted while
-    /// the source is followed is deleted here, too.
+    /// Fails if the source appears to have lost its data, for example in a restart, because the cluster then has the only copy.
+    /// Deletions that happen while the source is connected are replicated normally.
     async fn check_loss(&self, total: u64) -> Result<(), SourceError> {
         let is_lost = rdb::holds_more_than(&*self.store, total.saturating_mul(2)).await;
         if !is_lost.map_err(|error| SourceError::Lost(error.to_string()))? {
@@ -169,7 +171,7 @@ impl Copier {
         )))
     }
 
-    /// Copies keys that have changed. Returns whether there were any, and whether these were all.
+    /// Copies a batch of changed keys. Returns whether there were any, and whether the queue was drained.
     async fn copy_changed(&mut self, source: &mut Source) -> Result<(bool, bool), SourceError> {
         let (batch, now) = (source.batch(), Instant::now());
         let changed = self.changes.lock().take(batch, now);
@@ -184,7 +186,7 @@ impl Copier {
         Ok((busy, catches_up))
     }
 
-    /// Compares keys that were copied and have not changed since. Returns whether there were any.
+    /// Verifies keys that were copied and have not changed since. Returns whether there were any.
     async fn compare_copied(&mut self, source: &mut Source) -> Result<bool, SourceError> {
         let now = Instant::now();
         let settled = if self.is_ending() { Duration::ZERO } else { SETTLED };
@@ -196,7 +198,7 @@ impl Copier {
         Ok(busy)
     }
 
-    /// Whether only the last changes are missing.
+    /// Returns whether the cutover was requested and only the last changes remain.
     fn is_ending(&self) -> bool {
         self.end.is_some() && self.pass.is_none()
     }
@@ -210,17 +212,17 @@ impl Copier {
         self.pass_begun = Instant::now();
         self.seen = 0;
         self.progress.update(|report| report.skipped = 0);
-        // After the cluster was filled, all keys are compared.
+        // A full comparison follows the initial load.
         self.again = !compares;
     }
 
-    /// Goes on with the pass under way. Returns whether there is one.
+    /// Advances the current pass by one page. Returns whether a pass was in progress.
     async fn go_on(&mut self, source: &mut Source) -> Result<bool, SourceError> {
         match self.pass.take() {
             None => return Ok(false),
             Some(Pass::Source { mut cursor, compares }) => {
                 let page = source.list(&mut cursor).await;
-                // As it was, if the source is lost within.
+                // Put the pass back before checking for an error, so that it is not lost with the connection.
                 self.pass = Some(Pass::Source { cursor, compares });
                 match page? {
                     None if compares => self.pass = Some(Pass::Target { place: 0 }),
@@ -249,7 +251,7 @@ impl Copier {
         Ok(true)
     }
 
-    /// Makes keys equal. What fails waits again.
+    /// Synchronizes `keys`. Keys that fail are queued again.
     async fn copy(&mut self, source: &mut Source, mut keys: Vec<Key>, compares: bool) -> Result<(), SourceError> {
         keys.retain(|key| key.name != SWITCH);
         if !keys.is_empty() {
@@ -327,20 +329,20 @@ impl Copier {
         }
     }
 
-    /// Looks whether a person has said that the copy is to end. Some copies are begun like that.
+    /// Checks whether an administrator has requested the cutover. With `ends_at_once`, it counts as requested from the start.
     async fn look_for_end(&mut self, source: &mut Source) -> Result<(), SourceError> {
         if self.end.is_none() && (self.ends_at_once || self.switch_asked.elapsed() >= SWITCH_PAUSE) {
             self.switch_asked = Instant::now();
             if self.ends_at_once || source.is_to_end().await? {
                 self.end = Some(source.offsets().await?);
-                // Of other sources some changes are found only so.
+                // Without a replication stream, some changes are found only by a full comparison.
                 self.again |= !source.tells_all();
             }
         }
         Ok(())
     }
 
-    /// Says how far it is.
+    /// Updates the progress report.
     fn tell(&self) {
         let changes = self.changes.lock();
         let age = changes.age(Instant::now());

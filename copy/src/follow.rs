@@ -1,5 +1,5 @@
-//! Learns which keys change at a server: as one of its replicas does, or by its notifications. What they hold is read by itself, so that
-//! a change which is seen twice, or in another order, does no harm.
+//! Detects which keys change on a server, from its replication stream or its keyspace notifications. The values are read
+//! separately, so duplicated or reordered changes are harmless.
 
 use super::link::{Access, Address, Incoming, Link, Reply, SourceError};
 use super::waiting::Waiting;
@@ -15,46 +15,47 @@ use tokio::io::AsyncRead;
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
-/// How often a server is asked for its stream, and how long it may think about it the first time.
+/// Maximum number of `PSYNC` attempts, and the timeout of the first one.
 const ATTEMPTS: u32 = 10;
 const PATIENCE: Duration = Duration::from_millis(300);
-/// Servers say something every ten seconds, or answer.
+/// Read timeout. A server sends a ping, or answers ours, every ten seconds.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 const ACKNOWLEDGE_PAUSE: Duration = Duration::from_secs(1);
 const PING_PAUSE: Duration = Duration::from_secs(10);
-/// No key is longer that could be stored here, in bytes.
+/// Length in bytes above which a string is discarded. The cluster cannot store longer keys.
 const KEY_BYTES_MAX: u64 = 64 << 10;
-/// Most replicas that follow each other.
+/// Maximum length of a chain of replicas.
 const REPLICAS_IN_LINE_MAX: usize = 4;
-/// The database is not known yet.
+/// Marks that the stream's current database is not known yet.
 const UNKNOWN: u64 = u64::MAX;
 
-/// Keys that have changed at a source.
+/// The queue of keys that have changed on the source.
 pub type Changes = Arc<Mutex<Waiting>>;
 
-/// How far the stream of a server was read.
+/// The position in a server's replication stream.
 #[derive(Debug)]
 pub struct StreamPosition {
-    /// Of the history that the server has.
+    /// The server's replication ID.
     history: String,
-    /// Bytes of it.
+    /// The replication offset that has been read, in bytes.
     offset: AtomicU64,
-    /// To which the next commands belong.
+    /// The database to which the next commands apply.
     database: AtomicU64,
 }
 
-/// What tells of changes at a server, until it is dropped.
+/// The mechanism that reports changes on a server. Dropping it stops its task.
 pub enum Follower {
-    /// All of them, in the order in which they took place.
+    /// The replication stream, which reports all changes in order.
     Stream { position: Arc<StreamPosition>, task: AbortOnDropHandle<io::Error> },
-    /// Most of them. `are_on`: that is known, or there was one.
+    /// Keyspace notifications, which report most changes. `are_on` is set if they are known to be enabled, or one has arrived.
     Notifications { task: AbortOnDropHandle<io::Error>, are_on: Arc<AtomicBool> },
-    /// Nothing does.
+    /// Changes are not reported.
     None,
 }
 
 impl Follower {
-    /// Begins. `before`: where an earlier follower has ended, perhaps of this server. Returns whether it has missed nothing since.
+    /// Starts to follow a server. `before` has the positions of earlier followers, possibly of this server. Also returns whether
+    /// no change has been missed since.
     pub async fn begin(
         access: &Access,
         address: &Address,
@@ -75,12 +76,12 @@ impl Follower {
         Ok((Self::None, false))
     }
 
-    /// How far the stream was read; `None`: there is none.
+    /// Returns the position in the replication stream, or `None` if there is no stream.
     pub fn position(&self) -> Option<&Arc<StreamPosition>> {
         if let Self::Stream { position, .. } = self { Some(position) } else { None }
     }
 
-    /// Whether it tells of nothing any more.
+    /// Returns whether it has stopped reporting changes.
     pub fn has_ended(&self) -> bool {
         match self {
             Self::Stream { task, .. } | Self::Notifications { task, .. } => task.is_finished(),
@@ -88,7 +89,7 @@ impl Follower {
         }
     }
 
-    /// Whether it may be that nothing tells of changes.
+    /// Returns whether changes may not be reported at all.
     pub fn may_be_silent(&self) -> bool {
         match self {
             Self::Stream { .. } => false,
@@ -99,13 +100,13 @@ impl Follower {
 }
 
 impl StreamPosition {
-    /// Whether everything was read that a server had sent at an offset.
+    /// Returns whether the stream has been read up to `offset`.
     pub fn has_reached(&self, offset: u64) -> bool {
         self.offset.load(Relaxed) >= offset
     }
 }
 
-/// The history that a server has, and how long it is.
+/// Returns a server's replication ID and offset.
 pub async fn history(control: &mut Link) -> Result<(String, u64), SourceError> {
     let told = control.ask(&[b"INFO", b"replication"]).await?.text();
     let field = |name: &str| told.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
@@ -116,10 +117,10 @@ pub async fn history(control: &mut Link) -> Result<(String, u64), SourceError> {
     Ok((history.to_owned(), offset))
 }
 
-/// Asks for what a server sends to its replicas from now on, and for nothing before.
+/// Requests the replication stream from the current offset or an earlier follower's, without a full resynchronization.
 ///
-/// A server that has had no replica of late does not keep what it has sent, and offers a copy of all data instead. It is not taken, but from
-/// then on the server keeps what it sends.
+/// A server that has had no replica recently has no replication backlog, and offers a full resynchronization instead. That is
+/// declined, but the request makes the server create a backlog, so a later attempt succeeds.
 async fn stream(
     access: &Access,
     address: &Address,
@@ -133,7 +134,7 @@ async fn stream(
         let offset = earlier.map_or(now, |position| position.offset.load(Relaxed));
         let database = earlier.map_or(UNKNOWN, |position| position.database.load(Relaxed));
         let mut link = Link::open(access, address).await?;
-        // Then the server waits for other replicas before it prepares a copy.
+        // With this capability, the server waits for other replicas before it starts a full resynchronization.
         link.ask(&[b"REPLCONF", b"capa", b"eof"]).await.map_err(refused)?;
         let next = (offset + 1).to_string();
         let asked = timeout(PATIENCE * attempt, link.ask(&[b"PSYNC", history.as_bytes(), next.as_bytes()])).await;
@@ -148,7 +149,7 @@ async fn stream(
         let (read, changes) = (position.clone(), changes.clone());
         let task = tokio::spawn(async move {
             tokio::select! {
-                // What is acknowledged counts for WAIT: nothing is.
+                // Always acknowledge offset 0, so that this connection never counts for `WAIT`.
                 error = outgoing.repeat(&[b"REPLCONF", b"ACK", b"0"], ACKNOWLEDGE_PAUSE) => error,
                 error = read_stream(incoming, &read, &changes) => error,
             }
@@ -163,7 +164,7 @@ async fn stream(
     Err(SourceError::Refused(String::from("the server sends its replicas nothing but copies of all data")))
 }
 
-/// Where a replica has its stream from, if the server is one. `None`: it is a primary.
+/// If the server is a replica, connects to the primary at the top of its chain. Returns `None` if it is a primary.
 async fn primary_of(access: &Access, control: &mut Link) -> Result<Option<Link>, SourceError> {
     let mut found: Option<Link> = None;
     for _ in 0..REPLICAS_IN_LINE_MAX {
@@ -178,20 +179,21 @@ async fn primary_of(access: &Access, control: &mut Link) -> Result<Option<Link>,
     Ok(found)
 }
 
-/// A server names the database in its stream only when it changes. Messages have one too, and change no data: those of a primary, which
-/// replicas pass on.
+/// Makes the stream reveal its current database, which a server sends only when it changes. `PUBLISH` is replicated with its
+/// database and changes no data, so this publishes in two databases. `control` must be connected to the primary, because replicas
+/// only forward its stream.
 async fn learn_database(control: &mut Link, position: &StreamPosition) -> Result<(), SourceError> {
     let other = control.ask(&[b"SELECT", b"1"]).await;
     if let Err(SourceError::Lost(why)) = &other
         && why.starts_with("ERR")
     {
-        // There is only one, as in a cluster.
+        // There is only one database, as in a Redis Cluster.
         position.database.store(0, Relaxed);
         return Ok(());
     }
     other?;
     let told = control.ask(&[b"PUBLISH", b"annulus:copy", b""]).await;
-    // Whatever came of it: what is read next is in this one.
+    // Select database 0 again even if that failed, because later reads on this connection assume it.
     control.ask(&[b"SELECT", b"0"]).await?;
     told?;
     control.ask(&[b"PUBLISH", b"annulus:copy", b""]).await?;
@@ -219,7 +221,7 @@ async fn read_stream(
         let database = position.database.load(Relaxed);
         match changed_keys(&command) {
             ChangedKeys::Database(number) => position.database.store(number, Relaxed),
-            // What comes so early is found by the comparison that follows.
+            // Changes before the database is known are found by the full comparison that follows.
             ChangedKeys::Keys(_) if database == UNKNOWN => {}
             ChangedKeys::Keys(keys) => {
                 let (mut changes, now) = (changes.lock(), Instant::now());
@@ -238,7 +240,7 @@ fn strings(reply: Reply) -> Vec<Bytes> {
     reply.elements().into_iter().map(string).collect()
 }
 
-/// Listens to notifications of all databases, which are turned on if that is allowed.
+/// Subscribes to the keyspace notifications of all databases, and enables them if that is permitted.
 async fn notifications(
     access: &Access,
     address: &Address,
@@ -276,7 +278,7 @@ async fn notifications(
     Ok(Follower::Notifications { task: AbortOnDropHandle::new(task), are_on })
 }
 
-/// Whatever a server says against it: there are other means.
+/// Treats any `ERR` reply as a permanent refusal, so that the caller falls back to another mechanism.
 fn refused(error: SourceError) -> SourceError {
     match error {
         SourceError::Lost(why) if why.starts_with("ERR") => SourceError::Refused(why),
@@ -303,7 +305,7 @@ async fn read_notifications(
     }
 }
 
-/// The key that a notification is about: its channel is `__keyevent@DATABASE__:EVENT`.
+/// Returns the key of a notification, whose channel is `__keyevent@DATABASE__:EVENT`.
 fn changed(message: &[Bytes]) -> Option<Key> {
     let [kind, _, channel, name] = message else { return None };
     let rest = channel.strip_prefix(b"__keyevent@").filter(|_| kind == "pmessage")?;
@@ -322,7 +324,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_stream_tells_which_keys_have_changed_and_how_far_it_was_read() {
+    async fn replication_stream_yields_changed_keys_and_advances_the_offset() {
         let (changes, now) = (Mutex::new(Waiting::new(10_000)), Instant::now() + SILENCE_MAX);
         let position = StreamPosition { history: String::new(), offset: 100.into(), database: UNKNOWN.into() };
         let lines = ["SET early 1", "SELECT 0", "SET a 1", "SELECT 3", "DEL b c", "PING", "MOVE b 1"];
@@ -340,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn notifications_name_a_key_and_its_database() {
+    fn notification_yields_its_key_and_database() {
         let message = |words: [&'static str; 4]| changed(&words.map(|word| Bytes::from_static(word.as_bytes())));
         let pattern = "__keyevent@*__:*";
         let key = message(["pmessage", pattern, "__keyevent@12__:del", "a"]);

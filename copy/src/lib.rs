@@ -1,4 +1,4 @@
-//! The way over from a running Redis. All keys are copied and then those that change, until a person ends it.
+//! Live migration from a running Redis. All keys are copied, and changed keys are copied again, until an administrator cuts over.
 
 mod equal;
 mod follow;
@@ -20,24 +20,24 @@ use std::sync::Arc;
 use std::time::Duration;
 use waiting::Waiting;
 
-/// Pause before a source that was lost is looked for again.
+/// Delay before reconnecting to the source.
 const LOST_PAUSE: Duration = Duration::from_secs(1);
-/// Pause between two lines in the log that say how far it is.
+/// Interval between progress messages in the log.
 const TELL_PAUSE: Duration = Duration::from_secs(10);
 
-/// How to copy.
+/// Options for a migration.
 pub struct Options {
-    /// End as soon as all keys were copied and compared.
+    /// Finish as soon as all keys are copied and verified.
     pub once: bool,
-    /// Copy once more into a cluster that was filled before, or that holds other keys.
+    /// Copy into a cluster that has already completed a migration, or that contains other keys.
     pub anew: bool,
-    /// No client was let in yet, so what another source or a backup has begun can go.
+    /// Asserts that no client has been admitted yet, so the data of another incomplete migration or restore may be deleted.
     pub may_replace: bool,
-    /// Whose attempt this is: see [`Note`].
+    /// Run ID: see [`Note`].
     pub run: String,
 }
 
-/// Copies into a cluster until told to end.
+/// Migrates the source's data into a cluster, until cutover.
 ///
 /// # Errors
 /// [`Error`].
@@ -66,18 +66,18 @@ pub async fn copy(
     Ok(())
 }
 
-/// A copy that the cluster knows of.
+/// A migration that is recorded in the cluster's restore marker.
 struct Begun {
     note: Note,
-    /// Whether the cluster holds no keys.
+    /// Whether the cluster has no keys.
     is_empty: bool,
-    /// Whether it was begun before.
+    /// Whether this resumes an earlier attempt.
     goes_on: bool,
-    /// Whether most keys may be deleted, if the source lacks them.
+    /// Whether most of the cluster's keys may be deleted if the source lacks them.
     may_shrink: bool,
 }
 
-/// Looks whether the cluster may be filled, and notes who does. `None`: it was filled before.
+/// Checks that the cluster may be loaded, and writes the restore marker. Returns `None` if this migration is already complete.
 async fn begin(
     store: &dyn KeyValue,
     access: &Access,
@@ -102,12 +102,13 @@ async fn begin(
     }
     let note = Note::begin(from, run, store.now_ms());
     write_note(store, &note).await?;
-    // Who deletes the Job has another one made, and has read why. Into an empty cluster all comes from a source that is whole.
+    // A new run ID means that an administrator has deleted the Job, as the data loss message advises. If the cluster is empty,
+    // all its keys will come from this source, so a source that shrinks later has lost data.
     let may_shrink = anew || holds_keys && own.as_ref().is_none_or(|own| own.run != note.run);
     Ok(Some(Begun { note, is_empty: !holds_keys, goes_on: own.is_some(), may_shrink }))
 }
 
-/// Copies, and looks for the source again whenever it is lost.
+/// Runs the copier, and reconnects whenever the connection to the source fails.
 async fn follow(
     access: &Access,
     changes: &Changes,
@@ -129,10 +130,11 @@ async fn follow(
             Err(error) => error,
         };
         match lost {
-            // It has worked before, so somebody changes the source just now.
+            // A refusal is fatal only before the first successful connection. Later, the source is probably being reconfigured.
             SourceError::Refused(why) if !was_there => {
                 let why = format!("the source refuses: {why}");
-                // A password that was changed meanwhile comes with the next start.
+                // For a resumed migration the error is transient, because the next process gets a password that was changed
+                // meanwhile.
                 return Err(if goes_on { Error::Cluster(why) } else { Error::Invalid(why) });
             }
             error => {
@@ -144,7 +146,7 @@ async fn follow(
     }
 }
 
-/// Says how far it is, again and again.
+/// Logs the progress periodically.
 async fn tell(progress: &Progress) {
     loop {
         tokio::time::sleep(TELL_PAUSE).await;

@@ -1,4 +1,5 @@
-//! A connection to a server of Redis: requests and replies, and the stream to its replicas, whose commands look like replies.
+//! A connection to a Redis server. It carries requests and replies, or the replication stream, whose commands are parsed like
+//! replies.
 
 use anyhow::Context;
 use bytes::Bytes;
@@ -17,45 +18,45 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_util::either::Either;
 
-/// How long a server may take until a connection can be used.
+/// Timeout for establishing a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long it may take for one reply. To dump a collection of gigabytes takes many seconds.
+/// Timeout for one reply. `DUMP` of a collection of several gigabytes takes many seconds.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(120);
-/// After so long without a sign of life from its host, a server is taken for gone.
+/// A server is considered down if its host has not responded for this long.
 const LOST_TIMEOUT: Duration = Duration::from_secs(30);
-/// Longest line of a reply, in bytes.
+/// Maximum length of a line in a reply, in bytes.
 const LINE_BYTES_MAX: u64 = 64 << 10;
-/// Errors that would come again.
+/// Prefixes of permanent errors.
 const FINAL: [&str; 6] =
     ["NOPERM", "NOAUTH", "WRONGPASS", "ERR AUTH", "ERR invalid password", "ERR unknown command"];
 
-/// Why the source did not do what it was asked.
+/// Error from a request to the source.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SourceError {
-    /// It refuses, and would do so again.
+    /// The source has rejected the request, and would reject a retry too.
     #[error("{0}")]
     Refused(String),
-    /// It does not answer, or not now.
+    /// The source is unreachable, or has returned a transient error.
     #[error("{0}")]
     Lost(String),
 }
 
-/// Where a server is.
+/// The address of a server.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Address {
     pub host: String,
     pub port: u16,
 }
 
-/// How the servers of a source are reached.
+/// The settings for connecting to the source's servers.
 pub struct Access {
-    /// The server that is asked first.
+    /// The server that is contacted first.
     pub address: Address,
     login: Vec<String>,
     tls: Option<Arc<ClientConfig>>,
 }
 
-/// A reply, or a command in the stream to replicas.
+/// A reply, or a command in the replication stream.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Reply {
     Nothing,
@@ -66,35 +67,35 @@ pub enum Reply {
     Array(Vec<Reply>),
 }
 
-/// Requests to be sent together.
+/// A pipeline of requests.
 #[derive(Default)]
 pub struct Requests {
     bytes: Vec<u8>,
     count: usize,
 }
 
-/// What comes from a server.
+/// The read half of a connection, with a RESP parser.
 pub struct Incoming<R> {
     from: BufReader<R>,
-    /// Bytes that were read so far.
+    /// Number of bytes read so far.
     pub bytes: u64,
 }
 
 /// A connection, with or without TLS.
 type Stream = Either<TcpStream, TlsStream<TcpStream>>;
 
-/// A connection that has logged in.
+/// An authenticated connection.
 pub struct Link {
     incoming: Incoming<ReadHalf<Stream>>,
     to: WriteHalf<Stream>,
 }
 
-/// The other half of a connection that is read by itself.
+/// The write half of a connection whose read half is used separately.
 pub struct Outgoing(WriteHalf<Stream>);
 
 impl Access {
-    /// Reads `redis://USER:PASSWORD@HOST:PORT` or `rediss://…`. What it does not say of the login, and certificates, come from the
-    /// environment.
+    /// Parses `redis://USER:PASSWORD@HOST:PORT` or `rediss://…`. Certificates, and any credentials that the URL omits, come from
+    /// the environment.
     pub fn read(url: &str, environment: &BTreeMap<String, String>) -> anyhow::Result<Self> {
         let uri: http::Uri = url.parse().context("it is no URL")?;
         let authority = uri.authority().context("it names no host")?.as_str();
@@ -121,7 +122,8 @@ impl Access {
     }
 }
 
-/// Public authorities and those in `REDIS_CA` are trusted. Servers may want a certificate: `REDIS_CERT` and `REDIS_KEY`.
+/// Returns a TLS configuration that trusts the public CAs and those in `REDIS_CA`. `REDIS_CERT` and `REDIS_KEY` set an optional
+/// client certificate.
 fn trust(environment: &BTreeMap<String, String>) -> anyhow::Result<ClientConfig> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(annulus_backup::PUBLIC_AUTHORITIES.iter().cloned());
@@ -141,7 +143,7 @@ fn trust(environment: &BTreeMap<String, String>) -> anyhow::Result<ClientConfig>
     builder.with_client_auth_cert(certificates("REDIS_CERT")?, key).context("REDIS_CERT and REDIS_KEY")
 }
 
-/// A part of a URL without its percent signs.
+/// Percent-decodes a component of a URL.
 fn decode(text: &str) -> String {
     let mut parts = text.split('%');
     let mut bytes = parts.next().unwrap_or_default().as_bytes().to_vec();
@@ -177,7 +179,7 @@ impl Requests {
 }
 
 impl Reply {
-    /// The reply, unless it is an error.
+    /// Converts an error reply to a `SourceError`, and returns any other reply.
     pub fn or_refused(self) -> Result<Self, SourceError> {
         match self {
             Self::Error(error) if FINAL.iter().any(|prefix| error.starts_with(prefix)) => {
@@ -188,7 +190,7 @@ impl Reply {
         }
     }
 
-    /// A string, whether it came as one or as a word.
+    /// Returns a bulk string, simple string or integer as text.
     pub fn text(&self) -> String {
         match self {
             Self::String(text) => String::from_utf8_lossy(text).into_owned(),
@@ -198,19 +200,19 @@ impl Reply {
         }
     }
 
-    /// The elements of an array.
+    /// Returns the elements of an array.
     pub fn elements(self) -> Vec<Self> {
         if let Self::Array(elements) = self { elements } else { Vec::new() }
     }
 }
 
 impl<R: AsyncRead + Send + Unpin> Incoming<R> {
-    /// Nothing was read yet.
+    /// Wraps a stream from which nothing has been read yet.
     pub fn new(from: R) -> Self {
         Self { from: BufReader::with_capacity(64 << 10, from), bytes: 0 }
     }
 
-    /// The next reply. Of strings that are longer than so many bytes, none are kept.
+    /// Reads the next reply. Strings longer than `string_bytes_max` are skipped and returned as empty.
     pub async fn next(&mut self, string_bytes_max: u64) -> io::Result<Reply> {
         let damaged = || io::Error::new(ErrorKind::InvalidData, "this is not the protocol of Redis");
         let line = loop {
@@ -219,7 +221,7 @@ impl<R: AsyncRead + Send + Unpin> Incoming<R> {
             if line.pop() != Some(b'\n') {
                 return Err(ErrorKind::UnexpectedEof.into());
             }
-            // Servers send empty lines to replicas that wait.
+            // Servers send empty lines as keepalives to waiting replicas.
             if !line.trim_ascii().is_empty() {
                 break String::from_utf8_lossy(line.trim_ascii()).into_owned();
             }
@@ -258,7 +260,7 @@ impl<R: AsyncRead + Send + Unpin> Incoming<R> {
 }
 
 impl Link {
-    /// Connects and logs in.
+    /// Connects and authenticates.
     pub async fn open(access: &Access, address: &Address) -> Result<Self, SourceError> {
         let lost = |error: String| SourceError::Lost(format!("{address}: {error}"));
         let connecting = async {
@@ -283,7 +285,7 @@ impl Link {
         Ok(link)
     }
 
-    /// Sends a request, and returns its reply unless that is an error.
+    /// Sends a request and returns its reply. An error reply becomes an error.
     pub async fn ask(&mut self, words: &[&[u8]]) -> Result<Reply, SourceError> {
         let mut requests = Requests::default();
         requests.add(words);
@@ -291,7 +293,7 @@ impl Link {
         replies.pop().unwrap_or(Reply::Nothing).or_refused()
     }
 
-    /// Sends requests at once, and returns a reply to each.
+    /// Sends a pipeline of requests, and returns their replies.
     pub async fn ask_all(&mut self, requests: &Requests) -> Result<Vec<Reply>, SourceError> {
         let lost =
             |error: io::Error| SourceError::Lost(format!("the connection to the source has failed: {error}"));
@@ -306,14 +308,14 @@ impl Link {
         Ok(replies)
     }
 
-    /// Its two halves.
+    /// Splits the connection into its read and write halves.
     pub fn split(self) -> (Incoming<impl AsyncRead + Send + Unpin>, Outgoing) {
         (self.incoming, Outgoing(self.to))
     }
 }
 
 impl Outgoing {
-    /// Sends a request again and again. Returns when that fails.
+    /// Sends a request periodically, until a write fails.
     pub async fn repeat(mut self, words: &[&[u8]], pause: Duration) -> io::Error {
         let mut request = Requests::default();
         request.add(words);
@@ -334,7 +336,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn replies_and_commands_are_read_and_their_bytes_counted() -> io::Result<()> {
+    async fn replies_and_commands_are_parsed_and_their_bytes_counted() -> io::Result<()> {
         let stream = b"\n+OK\r\n*2\r\n$3\r\nDEL\r\n$1\r\na\r\n$-1\r\n:-7\r\n-ERR no\r\n*2\r\n*0\r\n$6\r\n\r\n\r\n\r\n\r\n$2\r\nab";
         let mut incoming = Incoming::new(&stream[..]);
         let string = |text: &'static str| Reply::String(Bytes::from_static(text.as_bytes()));
@@ -344,7 +346,7 @@ mod tests {
             Reply::Nothing,
             Reply::Number(-7),
             Reply::Error(String::from("ERR no")),
-            // The last string is longer than what is kept.
+            // The last string exceeds the limit, so it is skipped.
             Reply::Array(vec![Reply::Array(Vec::new()), string("")]),
         ] {
             assert_eq!(incoming.next(5).await?, expected);
@@ -356,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn urls_say_where_the_source_is_and_the_environment_how_to_log_in() {
+    fn address_comes_from_the_url_and_missing_credentials_from_the_environment() {
         let environment = |password: &str| BTreeMap::from([(String::from("REDIS_PASSWORD"), password.to_owned())]);
         let read = |url: &str| {
             let access = Access::read(url, &environment("secret")).map_err(|error| error.to_string())?;

@@ -1,4 +1,4 @@
-//! A source as a whole: one server, or all primaries of a cluster.
+//! The source of a migration: one server, or all primaries of a Redis Cluster.
 
 use super::follow::{Changes, Follower, StreamPosition, history};
 use super::link::{Access, Address, Link, Reply, Requests, SourceError};
@@ -10,78 +10,78 @@ use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-/// Keys that are read at once, and about how many bytes.
+/// Maximum number of keys in a batch, and its approximate size in bytes.
 pub const KEYS_MAX: usize = 512;
 const BYTES_AT_ONCE: usize = 2 << 20;
-/// Other clients of a server wait until it has dumped so many.
+/// Maximum number of keys in one pipeline of `DUMP` commands, which blocks the server's other clients.
 const ASKED_AT_ONCE: usize = 64;
-/// And at first, when it is not known how large they are.
+/// Number of keys in the first pipeline, when their sizes are not known yet.
 const FIRST_ASKED: usize = 8;
-/// So many databases are looked into, if there are as many. Those beyond have to be named by the server.
+/// Maximum number of databases that are probed. Higher ones are found only if the server lists them in `INFO`.
 const DATABASES_MAX: u64 = 1000;
-/// While this key is there, copies end as soon as all is equal. It is never copied.
+/// The cutover key. While it exists, a migration finishes as soon as all keys are in sync. It is never copied.
 pub const SWITCH: &str = "annulus:switch";
 
-/// See the module.
+/// Connections to all servers of a source.
 pub struct Source {
     servers: Vec<Server>,
-    /// Which server has which hash slots; empty: one has all.
+    /// Hash slot ranges, each with the index of its server. Empty for a standalone server.
     slots: Vec<(RangeInclusive<u64>, usize)>,
-    /// Keys of the last batch, and what they held in bytes.
+    /// Number of keys in the last batch, and their size in bytes.
     last: (usize, usize),
 }
 
-/// What was known of a source when it was lost.
+/// The state that is needed to reconnect to a source and resume.
 #[derive(Default)]
 pub struct ResumeState {
-    /// Where its changes were read to.
+    /// The positions in its replication streams.
     positions: Vec<Arc<StreamPosition>>,
     addresses: Vec<Address>,
 }
 
-/// What a server has told of keys.
+/// The result of reading keys from a server.
 struct ReadKeys {
     found: Vec<(Key, Found)>,
     /// Keys that were not read.
     left: Vec<Key>,
-    /// What was read.
+    /// Number of bytes read.
     bytes: usize,
 }
 
 struct Server {
     address: Address,
     link: Link,
-    /// Database that the connection has chosen.
+    /// The connection's selected database.
     database: u64,
     follower: Follower,
 }
 
-/// What a key holds at the source.
+/// The value of a key on the source.
 #[derive(Debug)]
 pub enum Found {
     Nothing,
     Value {
         value: Value,
-        /// In milliseconds since 1970.
+        /// Expiry time, in milliseconds since the Unix epoch.
         expires_at_ms: Option<u64>,
-        /// Fields that would expire by themselves, and do not here.
+        /// Number of fields whose expiry is lost in the migration.
         lasting: u64,
     },
-    /// Something that cannot be stored here: why.
+    /// A value that Annulus cannot store, with the reason.
     Foreign(String),
 }
 
-/// How far the keys of a source were listed.
+/// The position of a scan over the source's keys.
 #[derive(Clone, Debug, Default)]
 pub struct Cursor {
     server: usize,
-    /// Databases of the server that are still to be listed, the one under way last; `None`: it was not asked yet.
+    /// The server's remaining databases, with the current one last. `None` if they have not been queried yet.
     databases: Option<Vec<u64>>,
     cursor: Bytes,
 }
 
 impl Source {
-    /// Connects to all servers and follows their changes. Returns whether none was missed since it was `known`.
+    /// Connects to all servers, and starts to follow their changes. Also returns whether no change has been missed since `known`.
     pub async fn open(
         access: &Access,
         changes: &Changes,
@@ -112,7 +112,7 @@ impl Source {
         Ok((Self { servers, slots, last: (0, 0) }, all))
     }
 
-    /// What helps to find it again.
+    /// Returns the state that is needed to reconnect and resume.
     pub fn known(&self) -> ResumeState {
         ResumeState {
             positions: self.servers.iter().filter_map(|server| server.follower.position().cloned()).collect(),
@@ -120,17 +120,17 @@ impl Source {
         }
     }
 
-    /// Whether it tells of each change.
+    /// Returns whether all servers have a replication stream, so that every change is reported.
     pub fn tells_all(&self) -> bool {
         self.servers.iter().all(|server| server.follower.position().is_some())
     }
 
-    /// Whether it may be that some server tells of no changes at all.
+    /// Returns whether some server may not report changes at all.
     pub fn may_be_silent(&self) -> bool {
         self.servers.iter().any(|server| server.follower.may_be_silent())
     }
 
-    /// Fails if it tells of changes no more.
+    /// Fails if a server has stopped reporting changes.
     pub fn check(&self) -> Result<(), SourceError> {
         match self.servers.iter().find(|server| server.follower.has_ended()) {
             Some(server) => Err(SourceError::Lost(format!("{} sends no changes any more", server.address))),
@@ -138,7 +138,7 @@ impl Source {
         }
     }
 
-    /// How much has changed there until now.
+    /// Returns the current replication offset of each server.
     pub async fn offsets(&mut self) -> Result<Vec<u64>, SourceError> {
         let mut offsets = Vec::new();
         for server in &mut self.servers {
@@ -151,7 +151,7 @@ impl Source {
         Ok(offsets)
     }
 
-    /// Whether all is known that had changed at these offsets.
+    /// Returns whether all changes up to `offsets` have been received.
     pub fn has_told(&self, offsets: &[u64]) -> bool {
         let mut servers = self.servers.iter().zip(offsets);
         servers.all(|(server, offset)| {
@@ -159,7 +159,7 @@ impl Source {
         })
     }
 
-    /// How many keys there are.
+    /// Returns the number of keys.
     pub async fn count(&mut self) -> Result<u64, SourceError> {
         let mut count = 0;
         for server in &mut self.servers {
@@ -168,13 +168,13 @@ impl Source {
         Ok(count)
     }
 
-    /// Whether a person has said that the copy may end.
+    /// Returns whether an administrator has set the cutover key.
     pub async fn is_to_end(&mut self) -> Result<bool, SourceError> {
         let switch = Key { database: 0, name: Bytes::from_static(SWITCH.as_bytes()) };
         Ok(self.missing(vec![switch]).await?.is_empty())
     }
 
-    /// The next keys, each at least once if it is there all the time; `None`: that was all.
+    /// Returns the next page of keys, or `None` at the end. A key that exists throughout the scan is returned at least once.
     pub async fn list(&mut self, from: &mut Cursor) -> Result<Option<Vec<Key>>, SourceError> {
         loop {
             let Some(server) = self.servers.get_mut(from.server) else { return Ok(None) };
@@ -205,13 +205,13 @@ impl Source {
         }
     }
 
-    /// How many keys may be read at once, so that neither side holds much.
+    /// Returns the number of keys for the next batch, chosen to limit memory use on both sides.
     pub fn batch(&self) -> usize {
         let (keys, bytes) = self.last;
         (BYTES_AT_ONCE * keys / bytes.max(1)).clamp(1, KEYS_MAX).min(if keys == 0 { 32 } else { KEYS_MAX })
     }
 
-    /// What keys hold now, and the keys that were not read, since the others hold much.
+    /// Reads the current values of `keys`. Also returns the keys that were not read because the size limit was reached.
     pub async fn read(&mut self, keys: Vec<Key>) -> Result<(Vec<(Key, Found)>, Vec<Key>), SourceError> {
         let parts = self.by_server(keys);
         let read = self.servers.iter_mut().zip(parts).map(|(server, keys)| server.read(keys));
@@ -227,14 +227,14 @@ impl Source {
         Ok((found, left))
     }
 
-    /// Those of the keys that are not there.
+    /// Returns those of `keys` that do not exist on the source.
     pub async fn missing(&mut self, keys: Vec<Key>) -> Result<Vec<Key>, SourceError> {
         let parts = self.by_server(keys);
         let asked = self.servers.iter_mut().zip(parts).map(|(server, keys)| server.missing(keys));
         Ok(try_join_all(asked).await?.concat())
     }
 
-    /// Keys by the server that has them, those of a database together.
+    /// Groups keys by server, and sorts each group by database.
     fn by_server(&self, mut keys: Vec<Key>) -> Vec<Vec<Key>> {
         keys.sort_unstable();
         let mut parts = vec![Vec::new(); self.servers.len()];
@@ -251,7 +251,7 @@ impl Source {
 }
 
 impl Server {
-    /// Chooses a database. Returns whether there is one of that number.
+    /// Selects a database. Returns whether it exists.
     async fn select(&mut self, database: u64) -> Result<bool, SourceError> {
         if self.database != database {
             match self.link.ask(&[b"SELECT", database.to_string().as_bytes()]).await {
@@ -263,13 +263,13 @@ impl Server {
         Ok(true)
     }
 
-    /// All databases. Not every server says which of them hold keys.
+    /// Lists all databases by probing them, because not every server reports which ones contain keys.
     async fn databases(&mut self) -> Result<Vec<u64>, SourceError> {
         let mut all: BTreeSet<u64> = self.keyspace().await?.into_iter().map(|(database, _)| database).collect();
         for database in 0..DATABASES_MAX {
             match self.select(database).await {
                 Ok(true) => all.insert(database),
-                // It has no more, or shows no others.
+                // There are no more databases, or the server does not allow access to them.
                 Ok(false) | Err(SourceError::Refused(_)) => break,
                 Err(error) => return Err(error),
             };
@@ -277,7 +277,7 @@ impl Server {
         Ok(all.into_iter().collect())
     }
 
-    /// Databases that hold keys, and how many, as far as the server says it.
+    /// Returns the non-empty databases that `INFO` reports, each with its number of keys.
     async fn keyspace(&mut self) -> Result<Vec<(u64, u64)>, SourceError> {
         let told = self.link.ask(&[b"INFO", b"keyspace"]).await?.text();
         let database = |line: &str| {
@@ -287,7 +287,7 @@ impl Server {
         Ok(told.lines().filter_map(database).collect())
     }
 
-    /// What keys hold, as far as they are not too large together.
+    /// Reads the values of `keys`, until their total size reaches the limit.
     async fn read(&mut self, mut keys: Vec<Key>) -> Result<ReadKeys, SourceError> {
         let (mut all, mut bytes, mut count) = (Vec::with_capacity(keys.len()), 0, FIRST_ASKED);
         while let Some(first) = keys.first()
@@ -314,7 +314,7 @@ impl Server {
                 bytes += if let Reply::String(payload) = &payload { payload.len() } else { 0 };
                 all.push((key, found(&left, &payload, now_ms)));
             }
-            // The server keeps all replies until they are sent.
+            // Limit the pipeline's size, because the server buffers all replies until they are sent.
             count = (BYTES_AT_ONCE * all.len() / bytes.max(1)).clamp(1, ASKED_AT_ONCE);
         }
         Ok(ReadKeys { found: all, left: keys, bytes })
@@ -339,7 +339,7 @@ impl Server {
     }
 }
 
-/// A connection to the server that was named or, if that is gone, to another one that is known.
+/// Connects to the configured server or, if it is unreachable, to another known one.
 async fn any_server(access: &Access, known: &ResumeState) -> Result<(Link, Address), SourceError> {
     let named = Link::open(access, &access.address).await;
     let Err(SourceError::Lost(_)) = &named else { return Ok((named?, access.address.clone())) };
@@ -351,7 +351,7 @@ async fn any_server(access: &Access, known: &ResumeState) -> Result<(Link, Addre
     named.map(|link| (link, access.address.clone()))
 }
 
-/// What CLUSTER SLOTS tells; nothing: the server is no part of a cluster.
+/// Returns the reply to `CLUSTER SLOTS`, which is empty for a standalone server.
 async fn slots_of(server: &mut Link) -> Result<Vec<Reply>, SourceError> {
     match server.ask(&[b"CLUSTER", b"SLOTS"]).await {
         Ok(slots) => Ok(slots.elements()),
@@ -362,7 +362,7 @@ async fn slots_of(server: &mut Link) -> Result<Vec<Reply>, SourceError> {
     }
 }
 
-/// The time that TIME tells.
+/// Converts the reply to `TIME` to milliseconds.
 fn milliseconds(time: Reply) -> u64 {
     let parts = time.elements();
     let part =
@@ -370,11 +370,11 @@ fn milliseconds(time: Reply) -> u64 {
     part(0) * 1000 + part(1) / 1000
 }
 
-/// What PTTL and DUMP have told of a key.
+/// Converts the replies to `PTTL` and `DUMP` for a key.
 fn found(left: &Reply, payload: &Reply, now_ms: u64) -> Found {
     let (Reply::Number(left_ms), Reply::String(payload)) = (left, payload) else { return Found::Nothing };
     match rdb::restore_at(payload, now_ms) {
-        // It has expired between the two.
+        // The key did not exist yet when `PTTL` ran.
         _ if *left_ms == -2 => Found::Nothing,
         Ok((value, _)) if value.is_empty_collection() => Found::Nothing,
         Ok((value, lasting)) => {
@@ -385,8 +385,8 @@ fn found(left: &Reply, payload: &Reply, now_ms: u64) -> Found {
     }
 }
 
-/// Hash slots and who has them, of an element of what CLUSTER SLOTS returns. A server that does not know its own name is the one that was
-/// asked.
+/// Parses an element of the reply to `CLUSTER SLOTS` into a slot range and its primary. An unknown host name means the server
+/// that was queried.
 fn primary(range: Reply, asked: &Address) -> Option<(RangeInclusive<u64>, Address)> {
     let range = range.elements();
     let [Reply::Number(first), Reply::Number(last), Reply::Array(primary), ..] = &range[..] else { return None };
@@ -407,7 +407,7 @@ mod tests {
     use tokio::io::AsyncWriteExt;
     use tokio::net::{TcpListener, TcpStream};
 
-    /// Answers like a server that has three databases with a key each, and tells of these in INFO.
+    /// Mocks a server that has three databases with one key each, and replies to `INFO` with `told`.
     async fn answer(mut stream: TcpStream, told: &'static str) -> std::io::Result<()> {
         let (from, mut to) = stream.split();
         let (mut from, mut database) = (Incoming::new(from), 0);
@@ -427,7 +427,7 @@ mod tests {
         }
     }
 
-    /// The keys of such a server, each with its database.
+    /// Scans a mock server, and returns its keys, each with its database.
     async fn listed(told: &'static str) -> Result<Vec<String>, SourceError> {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("redis://{}", listener.local_addr().unwrap());
@@ -448,7 +448,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn databases_that_a_server_does_not_tell_of_are_listed_too() {
+    async fn databases_missing_from_info_are_scanned_too() {
         assert_eq!(listed("db0:keys=1").await.unwrap(), ["0/0", "1/1", "2/2"]);
         let refused = listed("db0:keys=1\r\ndb7:keys=1").await.unwrap_err();
         assert!(
@@ -477,7 +477,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_key_holds_comes_with_its_expiry() {
+    fn dumped_value_is_read_with_its_expiry() {
         let payload = Reply::String(rdb::dump(&Value::String(Bytes::from_static(b"x"))));
         let expiry = |left_ms| match found(&Reply::Number(left_ms), &payload, 1000) {
             Found::Value { expires_at_ms, .. } => Some(expires_at_ms),

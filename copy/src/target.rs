@@ -1,4 +1,4 @@
-//! The cluster that is filled: keys are written, compared and deleted there.
+//! Writes, compares and deletes keys in the target cluster of a migration.
 
 use super::source::Found;
 use annulus_redis::rdb::{self, Item, Key, PutError, Value};
@@ -8,35 +8,37 @@ use futures::stream::{self, StreamExt};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Keys that are written at once.
+/// Maximum number of concurrent writes.
 const AT_ONCE_MAX: usize = 256;
-/// Expiries are taken for equal that are no further apart, in milliseconds: a source tells only how long is left.
+/// Tolerance for comparing expiry times, in milliseconds. They are inexact because the source reports only the remaining TTL.
 const EXPIRY_APART_MAX_MS: u64 = 1000;
 
-/// From so many elements on, a collection is read before it is written, since much of it may be there.
+/// A collection with at least this many elements is read before it is written, because much of it may already be in the cluster.
 const LARGE: usize = 1000;
 
-/// What a key holds in the cluster, and when that expires.
+/// A key's value in the cluster, and its expiry.
 type Here = Option<(Value, Option<u64>)>;
 
-/// What became of a key.
+/// The result of synchronizing a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Written {
-    /// It was equal already.
+    /// It already matched the source.
     Equal,
-    /// It is as at the source now. So many of its fields would expire by themselves there, and so long it took, if it is large.
+    /// It was updated. `lasting` is the number of fields whose expiry was lost, and `took` is the duration of the write for a
+    /// large collection.
     Changed { lasting: u64, took: Duration },
-    /// It cannot be stored here: why.
+    /// It cannot be stored in the cluster, for this reason.
     Refused(String),
-    /// The cluster did not do it, and may do so later.
+    /// The write failed, and may succeed later.
     Failed(String),
 }
 
-/// Makes keys hold what was found at the source. `compares`: those that hold it already stay as they are.
+/// Writes the source's values to the cluster. With `compares`, keys that already match are not written.
 pub async fn write(store: &Arc<dyn KeyValue>, found: Vec<(Key, Found)>, compares: bool) -> Vec<(Key, Written)> {
     let found = found.into_iter().map(|(key, found)| (key, storable(found, store.level()))).collect::<Vec<_>>();
     let since = Instant::now();
-    // A deletion is written for good, so nothing is deleted that is not there. Of large collections only the difference is written.
+    // Read before deleting, so that no tombstone is written for a key that does not exist. Read large collections too, so that
+    // only the differences are written.
     let is_read = |found: &Found| match found {
         Found::Value { value, .. } => compares || value.elements() >= LARGE,
         _ => true,
@@ -73,7 +75,7 @@ pub async fn write(store: &Arc<dyn KeyValue>, found: Vec<(Key, Found)>, compares
     done
 }
 
-/// What a ring of this level can hold of it.
+/// Drops the field expiries that a ring at this data level cannot store.
 fn storable(found: Found, level: u32) -> Found {
     match found {
         Found::Value { mut value, expires_at_ms, lasting } if level < LEVEL_EXPIRING_FIELDS => {
@@ -88,7 +90,7 @@ async fn replace(store: &dyn KeyValue, key: &Key, found: Found, here: Here, sinc
     let (value, expires_at_ms, lasting) = match found {
         Found::Value { value, expires_at_ms, lasting } => (value, expires_at_ms, lasting),
         found => {
-            // Whatever the cluster has of it is not what the source has.
+            // The source has no storable value, so any value in the cluster is stale.
             return match (rdb::remove(store, key).await, found) {
                 (Err(error), _) => Written::Failed(error.to_string()),
                 (Ok(()), Found::Foreign(why)) => Written::Refused(why),
@@ -104,7 +106,7 @@ async fn replace(store: &dyn KeyValue, key: &Key, found: Found, here: Here, sinc
     };
     match put {
         Ok(()) => Written::Changed { lasting, took: if is_large { since.elapsed() } else { Duration::ZERO } },
-        // Nor is what the cluster has of it then.
+        // The cluster's old value does not match the source either, so delete it.
         Err(PutError::Refused(why)) => match rdb::remove(store, key).await {
             Ok(()) => Written::Refused(why),
             Err(error) => Written::Failed(error.to_string()),

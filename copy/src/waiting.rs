@@ -1,13 +1,13 @@
-//! Keys that wait for something to be done with them: each once, in the order in which they came, and bounded.
+//! A bounded FIFO queue of keys without duplicates.
 
 use annulus_redis::rdb::Key;
 use std::collections::{HashSet, VecDeque};
 use std::time::{Duration, Instant};
 
-/// What a key takes besides its name, in bytes.
+/// Memory overhead of a key in addition to its name, in bytes.
 const KEY_BYTES_EXTRA: usize = 100;
 
-/// See the module.
+/// A queue of keys that wait to be copied or verified.
 #[derive(Debug)]
 pub struct Waiting {
     bytes_max: usize,
@@ -18,12 +18,12 @@ pub struct Waiting {
 }
 
 impl Waiting {
-    /// No keys. With more than so many bytes of them, all are forgotten.
+    /// Creates an empty queue. If it would exceed `bytes_max`, it overflows and drops all keys.
     pub fn new(bytes_max: usize) -> Self {
         Self { bytes_max, bytes: 0, queue: VecDeque::new(), keys: HashSet::new(), overflowed: false }
     }
 
-    /// Adds a key, unless it waits already.
+    /// Adds a key, unless it is already queued.
     pub fn add(&mut self, key: Key, now: Instant) {
         let bytes = self.bytes + bytes_of(&key);
         if bytes > self.bytes_max {
@@ -35,17 +35,17 @@ impl Waiting {
         }
     }
 
-    /// Forgets all keys, since any key may have to wait now.
+    /// Drops all keys and marks the queue as overflowed, which means that any key may need processing.
     pub fn overflow(&mut self) {
         *self = Self { overflowed: true, ..Self::new(self.bytes_max) };
     }
 
-    /// Whether keys were forgotten since this was asked last.
+    /// Returns whether the queue has overflowed since the last call.
     pub fn has_overflowed(&mut self) -> bool {
         std::mem::take(&mut self.overflowed)
     }
 
-    /// Hands out at most so many keys of those that came before a time, the oldest first.
+    /// Removes and returns up to `keys_max` keys that were queued no later than `before`, oldest first.
     pub fn take(&mut self, keys_max: usize, before: Instant) -> Vec<Key> {
         let due = self.queue.iter().take(keys_max).take_while(|(since, _)| *since <= before).count();
         let keys: Vec<Key> = self.queue.drain(..due).map(|(_, key)| key).collect();
@@ -56,17 +56,17 @@ impl Waiting {
         keys
     }
 
-    /// How many there are.
+    /// Returns the number of queued keys.
     pub fn len(&self) -> usize {
         self.queue.len()
     }
 
-    /// Whether there is nothing to be done.
+    /// Returns whether there are no keys and no pending overflow.
     pub fn is_empty(&self) -> bool {
         self.queue.is_empty() && !self.overflowed
     }
 
-    /// For how long the oldest key has waited.
+    /// Returns how long the oldest key has been queued.
     pub fn age(&self, now: Instant) -> Duration {
         self.queue.front().map_or(Duration::ZERO, |(since, _)| now.duration_since(*since))
     }
@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn each_key_waits_once_and_the_oldest_comes_first() {
+    fn keys_are_deduplicated_and_taken_oldest_first() {
         let (mut waiting, start) = (Waiting::new(10_000), Instant::now());
         let at = |seconds| start + Duration::from_secs(seconds);
         for (second, name) in [(1, "a"), (2, "b"), (3, "a"), (4, "c")] {
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_too_much_is_forgotten_and_told_once() {
+    fn overflow_drops_all_keys_and_is_reported_once() {
         let (mut waiting, now) = (Waiting::new(3 * KEY_BYTES_EXTRA), Instant::now());
         for name in ["a", "b", "c"] {
             waiting.add(key(name), now);

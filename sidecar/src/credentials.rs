@@ -1,5 +1,5 @@
-//! What the sidecar is given: where the store is, how to log in, and whom to trust. Read from files for each connection, so that nothing
-//! has to be restarted when they change.
+//! The sidecar's configuration: the store's address, the credentials, and the trusted CAs. The files are read for each
+//! connection, so that changes need no restart.
 
 use annulus_redis::account_of;
 use anyhow::Context;
@@ -10,25 +10,27 @@ use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// Port of a store whose address names none.
+/// Port of the store if none is configured.
 const PORT: &str = "6379";
 
-/// See the module.
+/// Reads the sidecar's configuration from a directory.
 pub struct Credentials {
     folder: PathBuf,
     addresses: Vec<String>,
-    /// TLS settings, with the text of `ca.crt` that they were made of. They hold sessions that can be taken up again.
+    /// The cached TLS configuration, with the contents of `ca.crt` that it was built from. It holds the sessions that can be
+    /// resumed.
     trust: Mutex<Option<(String, Arc<ClientConfig>)>>,
-    /// What worked last, with one login at most. Files may be gone for a moment, or come later than the nodes change.
+    /// The last configuration that worked, with at most one login. It is a fallback, because the files may be missing briefly, or
+    /// be updated at a different time than the nodes.
     worked: Mutex<Option<Access>>,
 }
 
-/// A way to the store.
+/// The settings for connecting to the store.
 #[derive(Clone)]
 pub struct Access {
-    /// As `host:port`.
+    /// Addresses, as `host:port`.
     pub addresses: Vec<String>,
-    /// Those that can be tried, in this order.
+    /// The logins to try, in order.
     pub logins: Vec<Login>,
     pub tls: Arc<ClientConfig>,
 }
@@ -41,21 +43,21 @@ pub struct Login {
 }
 
 impl Credentials {
-    /// With the files in `folder`. `addresses`: where the store is, if they do not say.
+    /// Uses the files in `folder`. If `addresses` is not empty, it overrides the address in those files.
     pub fn new(folder: PathBuf, addresses: Vec<String>) -> Self {
         Self { folder, addresses, trust: Mutex::default(), worked: Mutex::default() }
     }
 
-    /// What the files say, and behind it what worked last.
+    /// Returns the configuration in the files, with the last one that worked as a fallback.
     ///
     /// # Errors
-    /// A file is missing or cannot be read, and nothing has worked yet.
+    /// Fails if a file is missing or unreadable, and no configuration has worked yet.
     pub fn access(&self) -> anyhow::Result<Access> {
         let (read, worked) = (self.read(), self.worked.lock().clone());
         let Some(worked) = worked else { return read };
         let Ok(mut access) = read else { return Ok(worked) };
         if let Some(login) = worked.logins.first() {
-            // That user comes first, so that others are not refused again for each connection.
+            // Try the last successful user first, so that other logins are not rejected again on each connection.
             access.logins.sort_by_key(|other| other.user != login.user);
             if !access.logins.contains(login) {
                 access.logins.push(login.clone());
@@ -64,13 +66,14 @@ impl Credentials {
         Ok(access)
     }
 
-    /// Takes note that a node has let this login in; `None`: it needs none.
+    /// Records that a node has accepted `login`. `None` means that it requires no authentication.
     pub fn worked(&self, access: &Access, login: Option<&Login>) {
         *self.worked.lock() = Some(Access { logins: login.cloned().into_iter().collect(), ..access.clone() });
     }
 
     fn read(&self) -> anyhow::Result<Access> {
-        // Kubernetes replaces all files of a volume at once, by another target of this link: so the files read belong together.
+        // Kubernetes updates a volume atomically by changing the target of this symlink. Resolve it once, so that all files are
+        // from the same version.
         let folder = fs::canonicalize(self.folder.join("..data")).unwrap_or_else(|_| self.folder.clone());
         let read = |name: &str| match fs::read_to_string(folder.join(name)) {
             Ok(text) => Ok(Some(text.trim_end_matches(['\r', '\n']).to_owned())),
@@ -96,7 +99,7 @@ impl Credentials {
         Ok(Access { addresses, logins, tls: self.trust(authorities)? })
     }
 
-    /// TLS settings that trust these authorities.
+    /// Returns a TLS configuration that trusts these CA certificates.
     fn trust(&self, authorities: String) -> anyhow::Result<Arc<ClientConfig>> {
         let mut trust = self.trust.lock();
         if let Some((before, tls)) = &*trust

@@ -1,7 +1,7 @@
-//! The sidecar: the store on localhost, for the other containers of a pod.
+//! The sidecar: a proxy that offers the store on localhost to the other containers of a pod.
 //!
-//! Each connection of an application has one of its own to a node, encrypted and logged in, from its first request on. Bytes pass as they
-//! are: all commands work, and the nodes enforce the rights of the user.
+//! On its first request, each application connection gets its own encrypted and authenticated connection to a node. Bytes are
+//! relayed unchanged, so all commands work, and the nodes enforce the user's permissions.
 
 mod credentials;
 mod relay;
@@ -24,42 +24,42 @@ use tokio::task::JoinSet;
 use tokio_stream::wrappers::TcpListenerStream;
 use tokio_util::sync::CancellationToken;
 
-/// How long commands under way have when the sidecar is told to end.
+/// How long in-flight commands may take to finish during shutdown.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
-/// Pause after a connection that could not be accepted: most likely there are no file descriptors left.
+/// Delay after a failed `accept`, which most likely means that the process is out of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
-/// How often connections to nodes are looked for that nobody needs any more.
+/// Interval at which idle connections to nodes are closed.
 const CLEAN_UP_PAUSE: Duration = Duration::from_secs(10);
 
-/// Flags of `sidecar`; each can be given by the environment too.
+/// Flags of `sidecar`. Each can also be set with an environment variable.
 #[derive(clap::Args)]
 pub struct Arguments {
-    /// Folder with `ca.crt`, by which the nodes are known, and the login: `user` and `password`, or the `token` of a Kubernetes
-    /// `ServiceAccount`. They are read again for each connection.
+    /// Directory with `ca.crt`, which verifies the nodes, and the credentials: `user` and `password`, or the `token` of a
+    /// Kubernetes `ServiceAccount`. The files are reread for each connection.
     #[arg(long, env = "ANNULUS_CREDENTIALS", value_name = "DIR", default_value = "/etc/annulus")]
     credentials: PathBuf,
-    /// Where the store is, such as demo.shop.svc:6379; several addresses are tried in turn. Absent: `host` and `port` in the folder
-    /// of credentials.
+    /// Address of the store, such as demo.shop.svc:6379. Multiple addresses are tried in turn. Default: the files `host` and
+    /// `port` in the credentials directory.
     #[arg(long, env = "ANNULUS_STORE", value_name = "HOST:PORT", value_delimiter = ',')]
     store: Vec<String>,
-    /// Port for applications, on loopback alone.
+    /// Port for applications. It is bound only on loopback.
     #[arg(long, env = "ANNULUS_SIDECAR_PORT", default_value_t = 6379)]
     pub port: u16,
     /// Address for /healthz and /metrics.
     #[arg(long, env = "ANNULUS_SIDECAR_HTTP", default_value = "[::]:9091")]
     pub http: SocketAddr,
-    /// Most connections of applications.
+    /// Maximum number of application connections.
     #[arg(long, env = "ANNULUS_SIDECAR_CONNECTIONS_MAX", default_value_t = 1000)]
     connections_max: usize,
-    /// Address of the pod. If it is that of its host, the sidecar does not start.
+    /// IP address of the pod. The sidecar refuses to start if it equals --host-ip, because the pod then uses the host's network.
     #[arg(long, env = "POD_IP")]
     pod_ip: Option<IpAddr>,
-    /// Address of the pod's host.
+    /// IP address of the pod's host.
     #[arg(long, env = "HOST_IP")]
     host_ip: Option<IpAddr>,
 }
 
-/// What the sidecar counts.
+/// The sidecar's metrics.
 #[derive(Default)]
 struct Metrics {
     open: Gauge,
@@ -79,7 +79,7 @@ impl Sidecar {
     /// Listens on loopback.
     ///
     /// # Errors
-    /// The port is taken, or other pods could use it.
+    /// Fails if the port is in use, or if the pod uses the host's network, where other pods could connect to the port.
     pub async fn listen(arguments: Arguments) -> anyhow::Result<Self> {
         if arguments.pod_ip.is_some() && arguments.pod_ip == arguments.host_ip {
             bail!(
@@ -95,7 +95,7 @@ impl Sidecar {
         })
     }
 
-    /// What it counts.
+    /// Returns a registry with the sidecar's metrics.
     #[must_use]
     pub fn metrics(&self) -> Registry {
         let mut registry = Registry::default();
@@ -113,7 +113,7 @@ impl Sidecar {
         registry
     }
 
-    /// Serves applications until `stop` is cancelled, and completes commands under way.
+    /// Serves applications until `stop` is cancelled, and then finishes in-flight commands.
     pub async fn serve(mut self, stop: CancellationToken) {
         let mut connections = JoinSet::new();
         let mut clean_up = tokio::time::interval(CLEAN_UP_PAUSE);
@@ -139,7 +139,7 @@ impl Sidecar {
                 }
                 Ok(application) => {
                     self.metrics.failed.inc();
-                    // There is room for it: nothing was written before.
+                    // The write cannot block, because the socket's send buffer is still empty.
                     let _ = application.try_write(b"-ERR max number of clients reached\r\n");
                 }
                 Err(error) => {
@@ -155,7 +155,7 @@ impl Sidecar {
     }
 }
 
-/// Listens on loopback, by both protocols: some libraries take `localhost` for the address of IPv6 alone.
+/// Listens on both the IPv4 and the IPv6 loopback address, because some client libraries resolve `localhost` only to `::1`.
 async fn listen(port: u16) -> anyhow::Result<SelectAll<TcpListenerStream>> {
     let bind = async |address: IpAddr| TcpListener::bind((address, port)).await;
     let first = bind(Ipv4Addr::LOCALHOST.into()).await;

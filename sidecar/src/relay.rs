@@ -1,4 +1,4 @@
-//! One connection of an application, and its own to a node; to another node once that one ends.
+//! Relays one application connection to a node, and fails over to another node when that connection closes.
 
 use super::store::{Node, Store};
 use annulus_redis::relay::{End, Next, Room, Session};
@@ -10,26 +10,26 @@ use std::time::{Duration, Instant};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, copy, sink, split};
 use tokio::net::{TcpStream, tcp};
 
-/// How long a request waits for a node that can be used. Nodes, too, answer within this time.
+/// How long a request waits for a usable node. Nodes also respond within this time.
 const WAIT_MAX: Duration = Duration::from_secs(5);
-/// The same for each request after one that has waited in vain.
+/// How long a request waits for a usable node if the previous request has timed out waiting.
 const WAIT_AGAIN_MAX: Duration = Duration::from_secs(2);
-/// Most bytes of requests that are refused at once.
+/// Maximum number of request bytes that are read and rejected in one batch.
 const REFUSED_BYTES_MAX: usize = 1 << 20;
-/// Pause before another node goes on: the one that stops may still listen.
+/// Delay before failing over, because a node that is shutting down may still be listening.
 const PAUSE: Duration = Duration::from_millis(50);
-/// How long an application may take to close a connection that has ended.
+/// How long the application may take to close its end after the sidecar has closed the connection.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// What is read at once, in bytes.
+/// Size of the read buffers, in bytes.
 const READ_BYTES: usize = 8 << 10;
 
-/// Serves a connection until the application closes it, or its node does and no other can go on. Returns whether there was a node for all
-/// its requests.
+/// Serves a connection until the application closes it, or until its node closes it and failover is not possible. Returns whether
+/// a node was available for all of its requests.
 pub async fn serve(mut application: TcpStream, store: &Store) -> bool {
     let _ = application.set_nodelay(true);
     let session = Mutex::new(Session::new(&store.room, Instant::now()));
     let (mut served, mut wait) = (true, WAIT_MAX);
-    // Nodes are asked for nothing before the application asks for something.
+    // Connect to a node only when the application has sent a request.
     while session.lock().is_waiting() || matches!(application.peek(&mut [0]).await, Ok(1..)) {
         let mut reason = None;
         let Ok(mut node) = tokio::time::timeout(wait, connect(store, &session, &mut reason)).await else {
@@ -65,15 +65,15 @@ pub async fn serve(mut application: TcpStream, store: &Store) -> bool {
             break;
         }
     }
-    // With requests unread, the system would tell the application to drop the last replies.
+    // Closing a socket with unread requests would send a TCP reset, and the application could lose the last replies.
     if application.shutdown().await.is_ok() {
         let _ = tokio::time::timeout(CLOSE_TIMEOUT, copy(&mut application, &mut sink())).await;
     }
     served
 }
 
-/// Answers all that was asked with an error, so that libraries which ignore that of their first request get one for the next. Returns
-/// whether the connection can go on.
+/// Replies to every pending request with an error, so that a client library that ignores an error for its first request also gets
+/// one for the next. Returns whether the connection is still usable.
 async fn refuse(application: &mut TcpStream, session: &Mutex<Session>, reason: &str) -> bool {
     let mut buffer = vec![0; READ_BYTES];
     for _ in 0..REFUSED_BYTES_MAX / READ_BYTES {
@@ -93,7 +93,8 @@ async fn refuse(application: &mut TcpStream, session: &Mutex<Session>, reason: &
     matches!(told, Ok(Ok(()))) && refused.is_some()
 }
 
-/// A connection to a node that knows what the application has agreed with the one before. `reason`: why nodes refuse that.
+/// Connects to a node, and restores the connection state that the application had set up on the previous one. Retries until it
+/// succeeds, and stores the last rejection in `reason`.
 async fn connect(store: &Store, session: &Mutex<Session>, reason: &mut Option<String>) -> Node {
     loop {
         let mut node = store.connect().await;
@@ -105,7 +106,7 @@ async fn connect(store: &Store, session: &Mutex<Session>, reason: &mut Option<St
     }
 }
 
-/// Agrees with a node what the application has agreed with the one before.
+/// Replays on `node` the commands that set up the application's connection state on the previous node.
 async fn agree(node: &mut Node, session: &Mutex<Session>) -> anyhow::Result<()> {
     let agreements = session.lock().agreements();
     if agreements.is_empty() {
@@ -127,18 +128,18 @@ async fn agree(node: &mut Node, session: &Mutex<Session>) -> anyhow::Result<()> 
     tokio::time::timeout(WAIT_MAX, agreed).await?
 }
 
-/// Why a connection of an application and one of a node do not go on together.
+/// Why relaying between an application connection and a node connection has stopped.
 enum Ended {
-    /// The application has closed its own, and the node can serve another one.
+    /// The application has closed its connection, and the node connection can be reused.
     Settled,
-    /// The application is gone, or has said that it sends nothing more and has all replies.
+    /// The application has disconnected, or has half-closed its connection and received all replies.
     Application,
     Node(End),
-    /// The connection to the node is so old that the next request is better sent to another.
+    /// The node connection has reached its maximum age, so the next request should use a new one.
     Old,
 }
 
-/// Passes bytes in both directions. `old_at`: when the connection to the node is better exchanged for another.
+/// Relays bytes in both directions. `old_at` is the time at which the node connection should be replaced.
 async fn relay(
     application: &mut TcpStream,
     node: &mut (impl AsyncRead + AsyncWrite + Unpin),
@@ -151,7 +152,7 @@ async fn relay(
     let forward = async {
         match pass_requests(requests, to_node, session, &is_complete, old_at).await {
             Ok(Some(ended)) => ended,
-            // Replies to what was sent may still come.
+            // Replies to the requests already sent may still arrive.
             Ok(None) | Err(_) => std::future::pending().await,
         }
     };
@@ -160,11 +161,13 @@ async fn relay(
         ended = pass_replies(from_node, replies, session) => ended,
         ended = forward => ended,
     };
-    // A node also closes a connection without an answer when its client has, as one that no longer waits for an element.
+    // When its client half-closes, a node may close the connection without a reply, for example during a blocking pop. That is
+    // not a node failure.
     if is_complete.load(Relaxed) { Ended::Application } else { ended }
 }
 
-/// Sends the node what the one before has not answered, and then what the application sends. Sets `is_complete` once that is all.
+/// Sends the node the requests that the previous node did not answer, and then the application's new requests. Sets `is_complete`
+/// when the application has stopped sending.
 async fn pass_requests(
     mut application: tcp::ReadHalf<'_>,
     mut node: impl AsyncWrite + Unpin,
@@ -200,12 +203,12 @@ async fn pass_requests(
         return Ok(Some(Ended::Settled));
     }
     is_complete.store(true, Relaxed);
-    // The node answers what it was sent, and then closes the connection.
+    // The node answers the requests that it has received, and then closes the connection.
     node.shutdown().await?;
     Ok(None)
 }
 
-/// Returns once the node owes a reply and has been silent for too long.
+/// Returns when a reply is pending and the node has sent nothing for too long.
 async fn silence(session: &Mutex<Session>) {
     loop {
         let now = Instant::now();
@@ -218,7 +221,7 @@ async fn silence(session: &Mutex<Session>) {
     }
 }
 
-/// Passes replies until the node closes the connection.
+/// Relays replies until the node closes the connection.
 async fn pass_replies(
     mut node: impl AsyncRead + Unpin,
     mut application: tcp::WriteHalf<'_>,
@@ -229,7 +232,7 @@ async fn pass_replies(
         let bytes = match node.read(&mut buffer).await {
             Ok(0) => return Ended::Node(End::InOrder),
             Ok(bytes) => bytes,
-            // It has not said that it ends, as TLS wants it.
+            // This includes a connection that was closed without a TLS `close_notify`.
             Err(_) => return Ended::Node(End::Broken),
         };
         let bytes = session.lock().note_replies(&buffer[..bytes], Instant::now());
@@ -246,9 +249,9 @@ mod tests {
     use std::net::Ipv4Addr;
     use tokio::net::TcpListener;
 
-    /// Else connections would stay where they were led while other nodes restarted.
+    /// Otherwise, connections would stay on the nodes that they failed over to during a rolling restart.
     #[tokio::test]
-    async fn a_request_on_an_old_connection_goes_to_another_node_unless_something_is_open_there() {
+    async fn request_on_old_connection_moves_to_another_node_unless_a_transaction_is_open() {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         for (first, reply, moves) in
             [("*1\r\n$4\r\nPING\r\n", "+PONG\r\n", true), ("*1\r\n$5\r\nMULTI\r\n", "+OK\r\n", false)]

@@ -1,4 +1,4 @@
-//! Connections to nodes: new ones, and those that one application has left and the next can have.
+//! Opens connections to nodes, and pools those that applications have released.
 
 use super::credentials::{Access, Credentials, Login};
 use annulus_redis::relay::Room;
@@ -19,44 +19,45 @@ use tokio::net::{TcpStream, lookup_host};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-/// How long one node may take until a connection to it can be used.
+/// Timeout for connecting and authenticating to one node.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// After so long without a sign of life from its host, a node is taken for gone.
+/// A node is considered down if its host has not responded for this long.
 const LOST_TIMEOUT: Duration = Duration::from_secs(15);
-/// After so many attempts in vain, one after the other, the store is taken for away.
+/// Number of consecutive failed attempts after which the store is considered down.
 const ATTEMPTS_IN_VAIN: u32 = 3;
-/// Pause between two attempts while the store is away: the first, and the longest. It doubles with each.
+/// Initial and maximum backoff between attempts while the store is down. It doubles with each attempt.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// How long a node that has failed is asked only if there is no other.
+/// How long a node that has failed is used only as a last resort.
 const AVOIDED: Duration = Duration::from_secs(10);
-/// Most connections that are kept ready, and for how long.
+/// Maximum number of pooled connections, and their maximum idle time.
 const READY_MAX: usize = 32;
 const READY_TIME_MAX: Duration = Duration::from_secs(30);
-/// After this time, or up to twice as long, a connection is exchanged for another: else all would stay where they were led while other
-/// nodes restarted.
+/// A connection is replaced after a random time between this and twice as long. Otherwise, all connections would stay on the
+/// nodes that they failed over to during a rolling restart.
 const AGE_MAX: Duration = Duration::from_secs(300);
-/// Most bytes of requests without a reply that are kept for all applications together.
+/// Maximum size of the unanswered requests that are buffered for all applications together, in bytes.
 const ROOM_BYTES: usize = 32 << 20;
-/// Most nodes with which sessions can be taken up again. Addresses of nodes change as these are replaced.
+/// Maximum number of nodes for which TLS sessions are cached. A limit is needed because nodes get new addresses when they are
+/// replaced.
 const NODES_MAX: usize = 1000;
-/// Sessions that are kept for each node.
+/// Number of TLS sessions that are cached for each node.
 const SESSIONS: usize = 8;
-/// Most bytes of the reply to a login.
+/// Maximum size of the reply to `AUTH`, in bytes.
 const REPLY_BYTES_MAX: usize = 4096;
 
-/// A connection to a node, with a login.
+/// An authenticated connection to a node.
 pub struct Node {
     pub stream: TlsStream<TcpStream>,
     address: SocketAddr,
     login: Option<Login>,
-    /// When it is better exchanged for another, perhaps to another node.
+    /// When the connection should be replaced by a new one, possibly to another node.
     pub old_at: Instant,
     ready_since: Instant,
 }
 
 impl Node {
-    /// Whether a connection that is kept ready can still be used.
+    /// Returns whether a pooled connection is still usable.
     fn is_ready(&mut self) -> bool {
         // The node sends nothing without a request, unless it closes the connection.
         let is_open = self.stream.read(&mut [0]).now_or_never().is_none();
@@ -64,23 +65,24 @@ impl Node {
     }
 }
 
-/// See the module.
+/// The connection pool for the store's nodes.
 pub struct Store {
     credentials: Credentials,
-    /// Room for requests that have no reply yet.
+    /// Memory budget for unanswered requests.
     pub room: Arc<Room>,
     attempts: AtomicUsize,
     ready: Mutex<Vec<Node>>,
-    /// Nodes that have failed, and until when others are asked first.
+    /// Nodes that have failed, each with the time until which other nodes are preferred.
     avoided: Mutex<HashMap<SocketAddr, Instant>>,
-    /// TLS settings for each node, with those that they were made of. All nodes have the same name, but each has its own sessions.
+    /// For each node, the shared TLS configuration and the node's own copy of it. All nodes have the same server name but cannot
+    /// resume each other's sessions, so each needs its own session cache.
     tls: Mutex<HashMap<SocketAddr, [Arc<ClientConfig>; 2]>>,
     outage: Mutex<Outage>,
-    /// While the store is away, one connection tries for all.
+    /// While the store is down, only the connection that holds this lock attempts to connect.
     turn: tokio::sync::Mutex<()>,
 }
 
-/// How attempts to connect have ended since the last one that did not fail.
+/// The failed connection attempts since the last successful one.
 #[derive(Default)]
 struct Outage {
     attempts: u32,
@@ -89,7 +91,7 @@ struct Outage {
 }
 
 impl Outage {
-    /// How long to wait before the next attempt; `None`: the store is not taken for away.
+    /// Returns the backoff before the next attempt, or `None` if the store is not considered down.
     fn pause(&self) -> Option<Duration> {
         (self.attempts >= ATTEMPTS_IN_VAIN).then_some(self.pause)
     }
@@ -109,7 +111,7 @@ impl Store {
         }
     }
 
-    /// A connection to a node, as soon as there is one.
+    /// Returns a connection to a node. Retries until one is available.
     pub async fn connect(&self) -> Node {
         if let Some(node) = self.take_ready() {
             return node;
@@ -118,7 +120,7 @@ impl Store {
             let mut turn = None;
             if self.outage.lock().pause().is_some() {
                 turn = Some(self.turn.lock().await);
-                // It may be back by now. Then all go on at once.
+                // The store may have recovered meanwhile. In that case, all waiting connections proceed concurrently.
                 let pause = self.outage.lock().pause();
                 match pause {
                     Some(pause) => tokio::time::sleep(pause).await,
@@ -138,7 +140,7 @@ impl Store {
         }
     }
 
-    /// Why there is no connection.
+    /// Returns why the last connection attempt failed.
     pub fn reason(&self) -> String {
         let reason = self.outage.lock().reason.clone();
         if reason.is_empty() { String::from("it does not answer") } else { reason }
@@ -154,7 +156,7 @@ impl Store {
         outage.reason = reason;
     }
 
-    /// Has other nodes asked first for a while. Nothing is expected of other connections to this one.
+    /// Prefers other nodes for a while, and drops the pooled connections to this one.
     pub fn avoid(&self, node: &Node) {
         self.ready.lock().retain(|ready| ready.address != node.address);
         self.avoid_address(node.address);
@@ -166,12 +168,12 @@ impl Store {
         avoided.insert(address, now + AVOIDED);
     }
 
-    /// Keeps the connection of an application that has closed its own, for the next one: it costs a node more to open one than to carry
-    /// out most requests.
+    /// Returns a connection to the pool after its application has disconnected. Opening a connection costs a node more than
+    /// executing most requests.
     pub async fn keep(&self, mut node: Node) {
         let Ok(access) = self.credentials.access() else { return };
         let renewing = async {
-            // Whatever was agreed on it is forgotten, and its login.
+            // `RESET` clears all connection state, including authentication.
             ensure!(ask(&mut node.stream, &request(&["RESET"])).await? == "+RESET\r\n", "it has an earlier reply");
             log_in(&mut node.stream, &access.logins).await
         };
@@ -184,12 +186,12 @@ impl Store {
         }
     }
 
-    /// Closes connections that were kept ready for too long.
+    /// Closes pooled connections that have been idle for too long.
     pub fn drop_unused(&self) {
         self.ready.lock().retain_mut(Node::is_ready);
     }
 
-    /// The one that was used last, so that there are soon no more than are needed.
+    /// Takes the most recently used connection from the pool, so that surplus connections stay idle and expire.
     fn take_ready(&self) -> Option<Node> {
         let logins = self.credentials.access().ok()?.logins;
         let mut ready = self.ready.lock();
@@ -208,7 +210,7 @@ impl Store {
         connected.with_context(|| name.to_owned())
     }
 
-    /// The next address, with the name that has led to it. Nodes that have failed come last.
+    /// Returns the next address to try, with the name that resolved to it. Nodes that have failed come last.
     async fn choose<'a>(&self, names: &'a [String]) -> anyhow::Result<(&'a str, SocketAddr)> {
         let attempt = self.attempts.fetch_add(1, Relaxed);
         let mut last = Err(anyhow::anyhow!("the name has no address"));
@@ -232,7 +234,7 @@ impl Store {
         last
     }
 
-    /// TLS settings with the sessions of one node.
+    /// Returns the TLS configuration with the session cache for one node.
     fn tls_for(&self, address: SocketAddr, tls: &Arc<ClientConfig>) -> Arc<ClientConfig> {
         let mut nodes = self.tls.lock();
         if nodes.len() >= NODES_MAX {
@@ -268,8 +270,8 @@ impl Store {
     }
 }
 
-/// Logs in as the first user that is let in, and returns it. A password may be left from before the cluster had other users, and a cluster
-/// may need no login at all.
+/// Tries each login in turn, and returns the first that is accepted. One may be rejected because it is an old password from
+/// before the cluster's users changed. Returns `None` if the cluster needs no authentication.
 async fn log_in(node: &mut TlsStream<TcpStream>, logins: &[Login]) -> anyhow::Result<Option<Login>> {
     let requests = logins.iter().map(|login| (Some(login), request(&["AUTH", &login.user, &login.password])));
     let mut refusals = Vec::new();
@@ -283,13 +285,13 @@ async fn log_in(node: &mut TlsStream<TcpStream>, logins: &[Login]) -> anyhow::Re
     bail!("the login is refused: {}", refusals.join("; "))
 }
 
-/// A request of Redis' protocol.
+/// Encodes a RESP request.
 fn request(words: &[&str]) -> String {
     let words = words.iter().map(|word| format!("${}\r\n{word}\r\n", word.len()));
     std::iter::once(format!("*{}\r\n", words.len())).chain(words).collect()
 }
 
-/// Sends a request whose reply is a line.
+/// Sends a request, and returns its single-line reply.
 async fn ask(node: &mut TlsStream<TcpStream>, request: &str) -> anyhow::Result<String> {
     node.write_all(request.as_bytes()).await?;
     node.flush().await?;
@@ -310,7 +312,7 @@ mod tests {
     use tokio::net::TcpListener;
     use tokio_rustls::TlsAcceptor;
 
-    /// A node with sessions of its own that needs no login.
+    /// A mock node that has its own TLS sessions and needs no authentication.
     async fn serve(listener: TcpListener, tls: TlsAcceptor) {
         loop {
             let mut stream = tls.accept(listener.accept().await.unwrap().0).await.unwrap();
@@ -320,7 +322,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn sessions_are_taken_up_again_with_the_node_that_has_them() {
+    async fn tls_sessions_are_resumed_with_the_node_that_issued_them() {
         let (now, hour) = (UnixTime::now(), Duration::from_secs(3600));
         let authority = Authority::create("demo", now).unwrap();
         let subject = Subject { role: Role::Node, dns_names: vec![], addresses: vec![Ipv4Addr::LOCALHOST.into()] };

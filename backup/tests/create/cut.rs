@@ -1,4 +1,4 @@
-//! Backups that are one consistent cut, and nodes that lose their snapshots or cannot take any.
+//! Backups from a consistent cut, including with nodes that lose their snapshots or cannot take any.
 
 use crate::memory::{KEYS, Shared, cluster};
 use crate::{check, folder, options};
@@ -6,7 +6,7 @@ use annulus_backup::{Manifest, Progress, SnapshotStep, create};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Makes a complete backup, and calls `halfway` once it has half of the keys. Returns it and its message.
+/// Takes a complete backup, and calls `halfway` when half of the keys are written. Returns the manifest and the final message.
 async fn back_up(cluster: &Arc<Shared>, halfway: impl FnOnce()) -> (Manifest, String) {
     let ((place, to), options, progress) = (folder(), options("one"), Progress::default());
     let (manifest, ()) = tokio::join!(create(cluster.clone(), &to, &options, &progress), async {
@@ -23,7 +23,7 @@ async fn back_up(cluster: &Arc<Shared>, halfway: impl FnOnce()) -> (Manifest, St
     (manifest, progress.report().message)
 }
 
-/// The snapshots that were read, one after the other, each with its number of exports.
+/// Returns the snapshots that were read, in order, each with its number of exports.
 fn read(cluster: &Shared) -> Vec<(Option<u64>, usize)> {
     cluster.0.read.lock().chunk_by(|one, other| one == other).map(|same| (same[0], same.len())).collect()
 }
@@ -53,7 +53,7 @@ async fn a_backup_starts_again_when_a_majority_has_lost_its_snapshots() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_backup_that_gets_no_new_cut_is_completed_and_says_so() {
+async fn backup_without_a_new_cut_completes_with_a_warning() {
     let cluster = slow_cluster();
     let fill_disks = || {
         cluster.0.snapshots.lock().clear();

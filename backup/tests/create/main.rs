@@ -1,4 +1,4 @@
-//! Backups of a cluster in memory, into folders and object stores that fail.
+//! Backups of an in-memory cluster to directories and to object stores that fail.
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
 mod cut;
@@ -28,7 +28,7 @@ fn options(name: &str) -> Options {
     Options { name: Some(String::from(name)), file_bytes: 5_000, ..Options::default() }
 }
 
-/// All keys of a backup; a Redis refuses files with a key twice.
+/// Returns all keys of a backup, and checks that none is duplicated, because Redis rejects such files.
 fn keys_of(place: &tempfile::TempDir, manifest: &Manifest) -> BTreeMap<Bytes, Value> {
     let mut keys = BTreeMap::new();
     for file in &manifest.files {
@@ -53,7 +53,7 @@ fn check(place: &tempfile::TempDir, manifest: &Manifest) {
 }
 
 #[tokio::test]
-async fn what_any_two_holders_have_is_there_once_though_one_is_killed() {
+async fn backup_has_each_key_once_although_a_replica_is_killed() {
     for pages_left in [-1, 0, 77] {
         let (place, to) = folder();
         let manifest =
@@ -67,7 +67,7 @@ async fn what_any_two_holders_have_is_there_once_though_one_is_killed() {
     }
 }
 
-/// While a slow store takes what comes first, nodes give up exports that wait.
+/// Nodes abort exports that were started ahead and sit idle behind a slow store.
 #[tokio::test]
 async fn nothing_is_read_ahead_after_a_failure() {
     let (_place, to) = folder();
@@ -80,7 +80,7 @@ async fn nothing_is_read_ahead_after_a_failure() {
 }
 
 #[tokio::test]
-async fn a_program_that_is_killed_leaves_no_backup_and_the_next_one_goes_on() {
+async fn killed_backup_is_not_listed_and_is_resumed_by_the_next_attempt() {
     let (place, to) = folder();
     let cluster = cluster(-1, Duration::from_millis(1));
     let (name, progress) = (options("one"), Progress::default());
@@ -89,7 +89,7 @@ async fn a_program_that_is_killed_leaves_no_backup_and_the_next_one_goes_on() {
         () = async { while progress.report().keys < KEYS as u64 / 2 { tokio::task::yield_now().await } } => {}
     }
     assert!(backups(&to).await.unwrap().is_empty());
-    // A process that is killed has no time to remove what it has begun.
+    // A killed process cannot delete its partial files.
     for begun in ["00077.rdb.gz#1", "00077.rdb.gz.age#1", "manifest.json#1"] {
         std::fs::write(place.path().join("one").join(begun), "half").unwrap();
     }
@@ -104,9 +104,9 @@ async fn a_program_that_is_killed_leaves_no_backup_and_the_next_one_goes_on() {
     assert_eq!(left.len(), manifest.files.len() + 1, "{left:?}");
 }
 
-/// What clients have moved since is not kept for it.
+/// Data that clients move afterwards is not retained for the backup.
 #[tokio::test]
-async fn a_backup_that_nodes_have_given_up_is_completed_and_says_so() {
+async fn backup_whose_registration_is_dropped_completes_with_a_warning() {
     let (place, to) = folder();
     let cluster = cluster_at(LEVEL_NOTES, -1, Duration::from_millis(1));
     let (name, progress) = (options("one"), Progress::default());
@@ -123,7 +123,7 @@ async fn a_backup_that_nodes_have_given_up_is_completed_and_says_so() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_cluster_that_takes_no_writes_is_backed_up_all_the_same() {
+async fn cluster_that_rejects_writes_is_still_backed_up() {
     let (place, to) = folder();
     let (cluster, progress) = (cluster_at(LEVEL_NOTES, -1, Duration::ZERO), Progress::default());
     cluster.0.number.store(0, Relaxed);
@@ -132,7 +132,7 @@ async fn a_cluster_that_takes_no_writes_is_backed_up_all_the_same() {
 }
 
 #[tokio::test]
-async fn old_ones_go_once_a_new_one_is_there_and_names_are_not_taken_twice() {
+async fn old_backups_are_deleted_after_a_new_one_and_names_are_not_reused() {
     let (_place, to) = folder();
     let cluster = cluster(-1, Duration::ZERO);
     let make = async |name: &str, run: Option<&str>, keep| {
@@ -159,9 +159,9 @@ async fn old_ones_go_once_a_new_one_is_there_and_names_are_not_taken_twice() {
     assert_eq!(names().await, ["d", "b"]);
 }
 
-/// As of a cluster that was made again under the same name, or before a loss.
+/// For example, backups of a cluster that was recreated under the same name, or from before a data loss.
 #[tokio::test]
-async fn older_ones_stay_that_may_hold_more() {
+async fn older_backups_that_may_have_more_data_are_retained() {
     let (place, to) = folder();
     let cluster = cluster(-1, Duration::ZERO);
     let now_ms = cluster.0.now_ms.load(Relaxed);
@@ -180,9 +180,10 @@ async fn older_ones_stay_that_may_hold_more() {
     assert!(progress.report().message.starts_with("whole of "), "{}", progress.report().message);
 }
 
-/// Backups that fail have other names each time, and `keep` is of no help before one succeeds. One that takes a day is no such backup.
+/// Each failed backup has a different name, and `keep` deletes nothing until one succeeds. A backup that is still running after a
+/// day is not abandoned.
 #[tokio::test]
-async fn what_a_cluster_has_left_unfinished_goes_once_nothing_was_written_for_long() {
+async fn incomplete_backups_are_deleted_after_a_long_time_without_writes() {
     let (place, to) = folder();
     let cluster = cluster(-1, Duration::ZERO);
     let now_ms = cluster.0.now_ms.load(Relaxed);
@@ -205,9 +206,9 @@ async fn what_a_cluster_has_left_unfinished_goes_once_nothing_was_written_for_lo
     assert_eq!(names.collect::<BTreeSet<_>>(), BTreeSet::from(expected));
 }
 
-/// Such as the backups of another cluster, if a part of their folder's path was given as a name.
+/// For example, the backups of another cluster, if a component of their path was given as the backup's name.
 #[tokio::test]
-async fn what_is_no_part_of_a_backup_is_left_as_it_is() {
+async fn unrelated_files_are_left_unchanged() {
     let (place, to) = folder();
     let write = |file: &str, text: &[u8]| {
         let path = place.path().join(file);
@@ -223,7 +224,7 @@ async fn what_is_no_part_of_a_backup_is_left_as_it_is() {
     }
     assert!(place.path().join("others/a/manifest.json").exists() && place.path().join("texts/notes.txt").exists());
 
-    // Beside a backup that is gone on with, and then removed.
+    // Unrelated files next to a backup that is resumed, and later deleted.
     let begun = Manifest::begin("first", Uuid::from_u128(7), cluster.0.now_ms.load(Relaxed));
     write("first/unfinished.json", &serde_json::to_vec(&begun).unwrap());
     write("first/notes.txt", b"");
@@ -238,7 +239,7 @@ async fn what_is_no_part_of_a_backup_is_left_as_it_is() {
 }
 
 #[tokio::test]
-async fn a_manifest_of_another_program_hides_no_backup_and_a_damaged_one_is_named() {
+async fn foreign_manifest_is_ignored_and_corrupt_manifest_is_reported() {
     let (place, to) = folder();
     create(cluster(-1, Duration::ZERO), &to, &options("one"), &Progress::default()).await.unwrap();
     let write = |name: &str, text: &str| {
@@ -249,13 +250,13 @@ async fn a_manifest_of_another_program_hides_no_backup_and_a_damaged_one_is_name
     write("list", "[]");
     let found: Vec<String> = backups(&to).await.unwrap().into_iter().map(|backup| backup.name).collect();
     assert_eq!(found, ["one"]);
-    // Else an older one would pass for the latest.
+    // Otherwise an older backup would be mistaken for the latest.
     write("two", r#"{"format": "annulus backup 1", "na"#);
     assert!(backups(&to).await.unwrap_err().to_string().contains("two/manifest.json"));
 }
 
 #[tokio::test]
-async fn damaged_files_are_named() {
+async fn corrupt_files_are_reported_by_name() {
     let (place, to) = folder();
     let manifest = create(cluster(-1, Duration::ZERO), &to, &options("one"), &Progress::default()).await.unwrap();
     let path = |file: usize| place.path().join("one").join(&manifest.files[file].name);
@@ -273,9 +274,9 @@ async fn damaged_files_are_named() {
     }
 }
 
-/// As on a host that seemed to be lost: its pod was replaced, and runs on.
+/// For example, a pod on a host that appeared to be lost was replaced, but is still running.
 #[tokio::test]
-async fn a_backup_that_another_program_goes_on_with_is_left_to_it() {
+async fn backup_stops_when_another_process_has_resumed_it() {
     let (place, to) = folder();
     let (slow, progress) = (cluster(-1, Duration::from_millis(25)), Progress::default());
     let run = |run: &str| Options { run: Some(run.to_owned()), ..options("one") };

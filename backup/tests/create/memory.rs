@@ -1,4 +1,4 @@
-//! A cluster in memory whose holders differ, fail and come back.
+//! An in-memory cluster whose replicas differ, fail and recover.
 
 use annulus_backup::{Cluster, MemberStatus, Pages, SnapshotStep};
 use async_trait::async_trait;
@@ -19,22 +19,22 @@ use uuid::Uuid;
 pub(crate) const KEYS: usize = 5_000;
 const PAGE_ITEMS: usize = 50;
 
-/// Three nodes, each of which holds everything that it was given.
+/// Three nodes, each with a fixed set of keys.
 pub(crate) struct Memory {
     view: Arc<RingView>,
     holders: Vec<BTreeMap<(Token, Bytes), Bytes>>,
-    /// Pages that are handed out before a holder fails, once; below zero: it has.
+    /// Number of pages that are served before a replica fails once. Negative if no failure is pending.
     pages_left: AtomicI64,
-    /// Time that passes with each page.
+    /// Time that each page takes.
     page_time: Duration,
-    /// How many exports there were at once, each time that one began.
+    /// Number of concurrent exports at the start of each export.
     pub(crate) exports: Mutex<Vec<usize>>,
     pub(crate) now_ms: AtomicU64,
-    /// Backups of other numbers are given up. Zero: no write is taken.
+    /// Number of the registered backup. Renewals of other numbers fail, and zero means that the cluster rejects writes.
     pub(crate) number: AtomicU64,
-    /// The confirmed snapshots, by holder and ID.
+    /// The confirmed snapshots, by replica and ID.
     pub(crate) snapshots: Mutex<BTreeSet<(u16, u64)>>,
-    /// Steps of snapshots that fail, with their holder.
+    /// Snapshot steps that fail, each with its replica.
     pub(crate) failing: Mutex<Vec<(u16, SnapshotStep)>>,
     /// The snapshot that each export has read.
     pub(crate) read: Mutex<Vec<Option<u64>>>,
@@ -58,7 +58,7 @@ impl Pages for Items {
     }
 }
 
-/// So that what a holder exports can refer to it.
+/// A shared handle, so that exports can refer to the cluster.
 pub(crate) struct Shared(pub(crate) Arc<Memory>);
 
 #[async_trait]
@@ -87,7 +87,7 @@ impl Cluster for Shared {
         let of_slots = all.iter().filter(|((token, _), _)| (first..=last).contains(&token.0));
         let items = of_slots.map(|((_, key), object)| (key.clone(), object.clone())).collect();
         let export = Items(items, self.0.clone());
-        // Each refers to it, and so does this.
+        // Each export holds one reference, and `self` holds another.
         self.0.exports.lock().push(Arc::strong_count(&self.0) - 1);
         Ok(Box::new(export))
     }
@@ -133,12 +133,12 @@ fn object(holder: u64, value: &str) -> Object {
     Object::default().overwrite(Actor { incarnation: holder, birth: 1 }, written)
 }
 
-/// Each key is at two of the three nodes, as if the third had been away.
+/// Creates a cluster in which each key is on two of the three nodes, as if the third had been down.
 pub(crate) fn cluster(pages_left: i64, page_time: Duration) -> Arc<Shared> {
     cluster_at(LEVEL_NEWEST, pages_left, page_time)
 }
 
-/// Such a cluster at a data level.
+/// Creates the same cluster as `cluster`, at the given data level.
 pub(crate) fn cluster_at(level: u32, pages_left: i64, page_time: Duration) -> Arc<Shared> {
     let member = |index| Member {
         index: MemberIndex(index),
@@ -169,7 +169,7 @@ pub(crate) fn cluster_at(level: u32, pages_left: i64, page_time: Duration) -> Ar
             holders[holder].insert(place, object(1, &format!("value-{number}")).encode());
         }
     }
-    // Files are dated by the clock of this machine.
+    // File modification times come from the system clock.
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis();
     let (pages_left, now_ms) = (AtomicI64::new(pages_left), AtomicU64::new(u64::try_from(now).unwrap()));
     let (exports, number) = (Mutex::default(), AtomicU64::new(1));

@@ -1,4 +1,4 @@
-//! An S3 in memory, on loopback, which refuses requests, or carries them out and loses the answer.
+//! An in-memory S3 server on loopback that can reject requests, or execute them and lose the response.
 
 use annulus_backup::{Error, Folder};
 use axum::Router;
@@ -14,7 +14,7 @@ use std::fmt::Write as _;
 use std::future::IntoFuture;
 use std::sync::Arc;
 
-/// What a request is for, as far as tests tell them apart.
+/// The kinds of requests that the tests distinguish.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Action {
     Get,
@@ -27,21 +27,21 @@ pub(crate) enum Action {
     Abort,
 }
 
-/// What becomes of a request.
+/// How the server handles a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fate {
     Served,
-    /// With this status and code.
+    /// Rejected with this HTTP status and error code.
     Refused(u16, &'static str),
-    /// It is carried out, and the answer is cut off.
+    /// Executed, but the response is truncated.
     AnswerLost,
-    /// It is carried out, and something between store and client gives up; the client tries again.
+    /// Executed, but a gateway between the store and the client times out. The client retries.
     GatewayTimeout,
-    /// The store says that there is no such upload, and completes it together with the next one.
+    /// The store reports that the upload does not exist, but completes it together with the next one.
     Late,
 }
 
-/// Decides about a request, by its number among those of its kind, from 1 on.
+/// Decides how to handle a request, given its kind, its 1-based number among requests of that kind, and its headers.
 type Rule = Box<dyn Fn(Action, usize, &HeaderMap) -> Fate + Send + Sync>;
 
 #[derive(Default)]
@@ -73,14 +73,14 @@ impl ObjectStore {
     }
 }
 
-/// A store that runs.
+/// A running server.
 pub(crate) struct Served {
     pub(crate) store: Arc<ObjectStore>,
     endpoint: String,
 }
 
 impl Served {
-    /// The folder of backups in it.
+    /// Opens the backup directory on this server.
     pub(crate) fn folder(&self, settings: &[(&str, &str)]) -> Result<Folder, Error> {
         let usual = [
             ("AWS_ENDPOINT", self.endpoint.as_str()),
@@ -93,7 +93,7 @@ impl Served {
         Folder::open("s3://backups/demo", &environment)
     }
 
-    /// Names of all files below the folder.
+    /// Returns the names of all files below the backup directory.
     pub(crate) fn files(&self) -> Vec<String> {
         let stored = self.store.stored.lock();
         stored.objects.keys().filter_map(|key| Some(key.strip_prefix("demo/")?.to_owned())).collect()
@@ -235,7 +235,7 @@ impl Stored {
         (body + "</ListBucketResult>").into_response()
     }
 
-    /// One by its path, or those that the body names.
+    /// Deletes the object at `key`, or the objects that the body lists.
     fn delete(&mut self, key: &str, body: &Bytes) -> Response {
         self.objects.remove(key);
         let body = String::from_utf8_lossy(body);

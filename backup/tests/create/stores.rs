@@ -1,4 +1,4 @@
-//! Object stores that carry requests out and lose the answer, or allow little.
+//! Backups to object stores that execute requests but lose the response, or that grant few permissions.
 
 use crate::memory::{KEYS, cluster};
 use crate::object_store::{Action, Fate, ObjectStore, Served};
@@ -8,7 +8,7 @@ use std::time::Duration;
 
 async fn make(served: &Served, name: &str, keep: Option<usize>, progress: &Progress) -> Result<Manifest, Error> {
     let cluster = cluster(-1, Duration::ZERO);
-    // Names of later ones come later.
+    // Backups with later names get later start times.
     cluster.0.now_ms.fetch_add(60_000 * u64::from(name.as_bytes()[0]), Relaxed);
     let keep = Keep { newest: keep, days: None };
     let options = Options { name: Some(name.to_owned()), keep, file_bytes: 5_000, ..Options::default() };
@@ -24,7 +24,7 @@ async fn check(served: &Served, manifest: &Manifest) {
 }
 
 #[tokio::test]
-async fn a_file_is_there_though_the_answer_was_lost() {
+async fn upload_succeeds_although_its_response_was_lost() {
     for lost in [Fate::AnswerLost, Fate::GatewayTimeout] {
         let served = ObjectStore::start(move |action, number, _| match (action, number) {
             (Action::Complete, 2) => lost,
@@ -37,9 +37,9 @@ async fn a_file_is_there_though_the_answer_was_lost() {
     }
 }
 
-/// Every request of a backup, one after the other.
+/// Loses responses to each kind of request in turn.
 #[tokio::test]
-async fn no_answer_is_needed_twice() {
+async fn backup_tolerates_a_lost_response_to_any_request() {
     for lost in [Action::Get, Action::Put, Action::List, Action::Begin, Action::Part, Action::Delete] {
         let served = ObjectStore::start(move |action, number, _| {
             if action == lost && number % 3 == 1 { Fate::GatewayTimeout } else { Fate::Served }
@@ -52,7 +52,7 @@ async fn no_answer_is_needed_twice() {
 }
 
 #[tokio::test]
-async fn what_a_store_has_lost_is_written_again_and_may_still_arrive() {
+async fn lost_upload_is_rewritten_under_a_new_name() {
     for fate in [Fate::Refused(404, "NoSuchUpload"), Fate::Late] {
         let served = ObjectStore::start(move |action, number, _| match (action, number) {
             (Action::Complete, 3) => fate,
@@ -67,7 +67,7 @@ async fn what_a_store_has_lost_is_written_again_and_may_still_arrive() {
 }
 
 #[tokio::test]
-async fn a_backup_that_may_delete_nothing_is_complete_and_says_what_it_left() {
+async fn backup_without_delete_permission_completes_and_reports_leftovers() {
     let served = ObjectStore::start(|action, _, _| match action {
         Action::Delete | Action::Abort => Fate::Refused(403, "AccessDenied"),
         _ => Fate::Served,
@@ -83,7 +83,7 @@ async fn a_backup_that_may_delete_nothing_is_complete_and_says_what_it_left() {
 }
 
 #[tokio::test]
-async fn without_the_right_to_list_it_says_so() {
+async fn missing_list_permission_is_explained() {
     let served = ObjectStore::start(|action, _, _| match action {
         Action::Get | Action::List => Fate::Refused(403, "AccessDenied"),
         _ => Fate::Served,
@@ -93,7 +93,7 @@ async fn without_the_right_to_list_it_says_so() {
 }
 
 #[tokio::test]
-async fn buckets_with_object_lock_get_the_checksums_that_they_ask_for() {
+async fn buckets_with_object_lock_get_the_required_checksums() {
     let served = ObjectStore::start(|action, _, headers| match action {
         Action::Put | Action::Part if !headers.contains_key("x-amz-checksum-sha256") => {
             Fate::Refused(400, "Content-MD5 OR x-amz-checksum- HTTP header is required")
@@ -110,7 +110,7 @@ async fn buckets_with_object_lock_get_the_checksums_that_they_ask_for() {
 }
 
 #[tokio::test]
-async fn a_backup_without_room_ends_at_once_and_leaves_the_room_to_the_next() {
+async fn backup_to_a_full_store_fails_immediately_and_deletes_its_files() {
     let served = ObjectStore::start(|action, number, _| match action {
         Action::Part if number > 5 => Fate::Refused(403, "QuotaExceeded"),
         _ => Fate::Served,
