@@ -1,4 +1,4 @@
-//! What a node counts stays true when commits fail.
+//! A node's counters stay correct when commits fail.
 
 #![allow(clippy::unwrap_used, reason = "tests may panic, in functions that tests share too")]
 
@@ -34,7 +34,7 @@ fn hints() -> (Arc<MemoryEngine>, Hints) {
     (engine, Hints::open(objects, &Limits::default()).unwrap())
 }
 
-/// Holds a hint and says whether it became durable.
+/// Stores a hint, and returns whether it became durable.
 async fn hold(hints: &Hints, object: Bytes) -> bool {
     let held = hints.hold(Uuid::nil(), Token(7), b"key", object).await.unwrap();
     held.unwrap().await.is_ok()
@@ -58,12 +58,12 @@ async fn hints_whose_commit_failed_are_not_counted() {
     let held = hints.held();
     assert_eq!(held.0, 1);
 
-    // A newer one in its place fails: the older one is still there.
+    // Replacing it with a newer hint fails, so the older one remains.
     engine.fail_commits(1);
     assert!(!hold(&hints, object(2)).await);
     assert_eq!(hints.held(), held);
 
-    // So does its removal.
+    // Removing it fails too.
     engine.fail_commits(1);
     assert!(hints.delivered(&[only(&hints)]).await.is_err());
     assert_eq!(hints.held(), held);
@@ -122,7 +122,7 @@ async fn counts_are_restored_unless_an_earlier_release_has_run() {
     assert_eq!((second.counters().total(), scans()), (total, counted), "kept");
     assert!(second.leaves().sums(0..65536).eq(first.leaves().sums(0..65536)));
 
-    // An earlier release deletes this key at its start, and logs none of its writes.
+    // An earlier release deletes this key at startup, and logs none of its writes.
     drop((second, committer));
     engine.commit(&[Change::Remove { space: Space::Meta, key: Bytes::from_static(b"sums") }, put(1000)]).unwrap();
     let (third, committer) = replica(&engine);

@@ -1,4 +1,5 @@
-//! Nodes and their parts on real disks and sockets. One program, so that they are linked once and run side by side.
+//! Tests of nodes and their components on real disks and sockets. They form one binary, so that they are linked once and run in
+//! parallel.
 
 mod counting;
 mod front;

@@ -35,7 +35,7 @@ fn value(number: u64) -> Option<Bytes> {
     (!number.is_multiple_of(7)).then(|| Bytes::from(value))
 }
 
-/// What a number tells its writer to do: two changes that must stand or fall together.
+/// Returns a writer's changes for a sequence number: two changes that must be committed atomically.
 fn changes(writer: u64, number: u64) -> [Change; 2] {
     let key = key(writer, number);
     [Space::Data, Space::Hints].map(|space| match value(number) {
@@ -44,7 +44,7 @@ fn changes(writer: u64, number: u64) -> [Change; 2] {
     })
 }
 
-/// Not a test: the process that others here start and kill. Says what is durable, one line each.
+/// Not a test, but the process that other tests start and kill. It prints a line for each durable write.
 #[test]
 #[ignore = "run by other tests as a process of its own"]
 fn writer_process() {
@@ -77,7 +77,7 @@ fn writer_process() {
     });
 }
 
-/// A process that ends with the value.
+/// A child process that is killed when this is dropped.
 struct Running(Child);
 
 impl Drop for Running {
@@ -107,7 +107,7 @@ struct Said {
     acks: u64,
 }
 
-/// Lets the writer run, kills it without warning, and takes down everything it said.
+/// Runs the writer for `run`, kills it with SIGKILL, and records its output. Returns the number of acknowledged writes.
 fn kill_after(directory: &Path, run: Duration, said: &mut Said) -> u64 {
     let first: Vec<u64> = said.acked.iter().map(|acked| acked + 1).collect();
     let (running, lines) = start_writer(directory, &first);
@@ -131,7 +131,7 @@ fn kill_after(directory: &Path, run: Duration, said: &mut Said) -> u64 {
     said.acks - before
 }
 
-/// Compares what is stored with what was said.
+/// Checks that all acknowledged writes are stored.
 fn verify(directory: &Path, acked: &[u64]) {
     let directory = DataDirectory::open(directory).unwrap();
     let engine = FjallEngine::open(&directory.data(), &options()).unwrap();
@@ -140,7 +140,7 @@ fn verify(directory: &Path, acked: &[u64]) {
         for number in (acked + 1).saturating_sub(KEYS_OF_WRITER).max(1)..=acked {
             expected.insert(key(writer, number), number);
         }
-        // The number behind the last that was acknowledged was submitted perhaps, and perhaps stored.
+        // The write after the last acknowledged one may have been submitted, and may have been stored.
         let perhaps = key(writer, acked + 1);
         let stored = engine.get(Space::Data, &perhaps).unwrap();
         assert_eq!(stored, engine.get(Space::Hints, &perhaps).unwrap(), "half of a submit was stored");
@@ -154,7 +154,7 @@ fn verify(directory: &Path, acked: &[u64]) {
             }
         }
     }
-    // After a kill the engine must still take writes.
+    // After a kill, the engine must still accept writes.
     let started = Instant::now();
     let probe = Change::Put { space: Space::Meta, key: Bytes::from_static(b"probe"), value: Bytes::new() };
     engine.commit(&[probe]).unwrap();
@@ -167,7 +167,7 @@ fn acknowledged_writes_survive_kills() {
     let place = tempfile::tempdir().unwrap();
     let mut said = Said { acked: vec![0; usize::try_from(WRITERS).unwrap()], ..Said::default() };
     for cycle in 0..cycles {
-        // Some kills come while the engine is still opening, or has just begun to write.
+        // Some kills happen while the engine is still opening, or has just started to write.
         let run = Duration::from_millis(match cycle % 4 {
             0 => 1500,
             1 => 20 + cycle * 37 % 200,
@@ -205,7 +205,7 @@ fn two_processes_cannot_have_one_directory() {
 }
 
 #[test]
-fn scans_go_through_a_range_in_order_page_by_page() {
+fn scans_return_a_range_in_order_page_by_page() {
     let place = tempfile::tempdir().unwrap();
     let engine = FjallEngine::open(place.path(), &options()).unwrap();
     let key = |token: u64, name: &str| Bytes::from([&token.to_be_bytes(), name.as_bytes()].concat());
@@ -245,7 +245,7 @@ fn scans_go_through_a_range_in_order_page_by_page() {
 }
 
 #[test]
-fn a_key_that_the_engine_cannot_hold_is_an_error() {
+fn empty_or_oversized_key_is_an_error() {
     let place = tempfile::tempdir().unwrap();
     let engine = FjallEngine::open(place.path(), &options()).unwrap();
     for (bytes, taken) in [(0, false), (1, true), (65_535, true), (65_536, false)] {
@@ -258,7 +258,7 @@ fn a_key_that_the_engine_cannot_hold_is_an_error() {
     }
 }
 
-/// A file system of its own in memory, gone when dropped.
+/// A tmpfs mount that is unmounted when this is dropped.
 struct SmallDisk(tempfile::TempDir);
 
 impl SmallDisk {
@@ -279,7 +279,7 @@ impl Drop for SmallDisk {
     }
 }
 
-/// 10,000 bytes that do not compress (xorshift).
+/// Returns 10,000 incompressible bytes (xorshift).
 fn noise(number: u64) -> Bytes {
     let mut state = number.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     let next = || {
@@ -298,7 +298,7 @@ async fn write_noise(committer: &Committer, number: u64) -> Result<(), StorageEr
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_full_disk_is_read_through_restarts_and_takes_writes_when_there_is_room() {
+async fn full_disk_stays_readable_across_restarts_and_accepts_writes_once_freed() {
     let disk = match SmallDisk::mount(256 << 20) {
         Ok(disk) => disk,
         Err(reason) => return println!("skipped: a small file system cannot be mounted here: {reason}"),
@@ -321,7 +321,7 @@ async fn a_full_disk_is_read_through_restarts_and_takes_writes_when_there_is_roo
     };
     println!("{stored} values of 10,000 bytes stored, then: {refused}");
     assert!(matches!(refused, StorageError::DiskFull { .. }), "{refused}");
-    // Background work goes on in what was kept in reserve.
+    // Background work continues in the reserved space.
     tokio::time::sleep(Duration::from_secs(3)).await;
     assert!(!committer.is_broken());
     let all_there = |engine: &FjallEngine| {
@@ -330,13 +330,13 @@ async fn a_full_disk_is_read_through_restarts_and_takes_writes_when_there_is_roo
     assert!(all_there(&engine));
     committer.close().await;
     drop((engine, committer));
-    // Others take the rest.
+    // Another process fills the rest of the disk.
     let rest = disk.0.path().join("rest");
     let mut file = std::fs::File::create(&rest).unwrap();
     while file.write_all(&[1; 4096]).is_ok() {}
     for _ in 0..3 {
         let (engine, committer) = open();
-        // A start writes something.
+        // Starting a node writes to the disk.
         ActorIds::open(engine.clone(), 7).unwrap();
         assert!(all_there(&engine));
         let refused = write_noise(&committer, 0).await;
@@ -347,7 +347,8 @@ async fn a_full_disk_is_read_through_restarts_and_takes_writes_when_there_is_roo
     drop(file);
     std::fs::remove_file(&rest).unwrap();
     std::fs::remove_file(&ballast).unwrap();
-    // Without room it was opened to be read only, and says when that is over.
+    // Without free space, the engine was opened read-only. It reports itself as broken when space is available, so that it is
+    // reopened.
     while !committer.is_broken() {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }

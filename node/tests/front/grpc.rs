@@ -87,7 +87,7 @@ async fn concurrent_puts_become_siblings_and_a_put_with_their_context_merges_the
 }
 
 #[tokio::test]
-async fn who_listens_to_events_of_keys_hears_of_puts_and_deletions() {
+async fn keyspace_events_are_published_for_puts_and_deletes() {
     let (store, channel, _) = connect().await;
     let (mut client, mailbox) = (KeyValueClient::new(channel), Arc::new(Mailbox::new(10_000)));
     let broker = store.broker();
@@ -114,7 +114,7 @@ async fn a_value_with_a_time_to_live_expires() {
 }
 
 #[tokio::test]
-async fn statuses_say_what_became_of_the_data() {
+async fn request_errors_map_to_status_codes() {
     let (store, channel, _) = connect().await;
     let mut client = KeyValueClient::new(channel);
     let nothing = GetResponse::default();
@@ -143,7 +143,7 @@ async fn statuses_say_what_became_of_the_data() {
 }
 
 #[tokio::test]
-async fn a_batch_answers_each_operation_for_itself() {
+async fn batch_returns_a_result_for_each_operation() {
     let (_, channel, _) = connect().await;
     let mut client = KeyValueClient::new(channel);
     let operation = |operation| Operation { operation: Some(operation) };
@@ -173,7 +173,7 @@ async fn a_partition_is_scanned_page_by_page() {
     let (_, channel, _) = connect().await;
     let mut client = KeyValueClient::new(channel);
     for key in 0..300 {
-        // One hash tag, so one partition.
+        // The keys share a hash tag, so they are in one partition.
         let key = format!("{{tag}}{key}").into();
         client.put(PutRequest { key, value: "x".into(), ..PutRequest::default() }).await.unwrap();
     }
@@ -228,7 +228,7 @@ async fn health_follows_readiness_and_reflection_lists_the_services() {
     assert_eq!(names, ["annulus.v1.KeyValue", "grpc.health.v1.Health"]);
 }
 
-/// A request of this user; `None`: of nobody.
+/// Builds a request from `user`, or an unauthenticated one for `None`.
 fn from<T>(user: Option<&str>, message: T) -> Request<T> {
     let mut request = Request::new(message);
     let authorization = user.map(|user| format!("Basic {}", BASE64_STANDARD.encode(user)).parse().unwrap());
@@ -237,7 +237,7 @@ fn from<T>(user: Option<&str>, message: T) -> Request<T> {
 }
 
 #[tokio::test]
-async fn users_may_do_what_they_may_do_over_resp_and_strangers_nothing() {
+async fn users_have_their_resp_permissions_and_unauthenticated_clients_none() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("users.acl");
     let users = "user default off\nuser app on >secret ~a* +@all\nuser reader on >look allkeys +get +scan\n\
@@ -295,9 +295,9 @@ async fn users_may_do_what_they_may_do_over_resp_and_strangers_nothing() {
     HealthClient::new(channel).check(HealthCheckRequest::default()).await.unwrap();
 }
 
-/// Databases of RESP, and the scripts that nodes keep, are stored under keys that begin with a mark.
+/// RESP databases, and the scripts that nodes store, use keys with a reserved prefix.
 #[tokio::test]
-async fn no_key_or_value_is_taken_for_what_resp_stores() {
+async fn grpc_keys_and_values_cannot_alias_internal_encodings() {
     use annulus_redis::database::Database;
     let (store, channel, _) = connect().await;
     let mut client = KeyValueClient::new(channel);
@@ -331,7 +331,7 @@ async fn no_key_or_value_is_taken_for_what_resp_stores() {
 }
 
 #[tokio::test]
-async fn strangers_have_nothing_large_read() {
+async fn large_unauthenticated_requests_are_rejected() {
     let (_, channel, _) = connect().await;
     let request = HealthCheckRequest { service: "x".repeat(100_000) };
     let refused = HealthClient::new(channel).check(request).await.unwrap_err();

@@ -20,7 +20,7 @@ async fn fetch(address: SocketAddr, path: &str) -> String {
     fetch_as(address, path, "").await
 }
 
-/// With a user and its password, as `user:password`, unless it is empty.
+/// Fetches `path` as `user`, which is `user:password`, or empty for no authentication.
 async fn fetch_as(address: SocketAddr, path: &str, user: &str) -> String {
     let authorization = match user {
         "" => String::new(),
@@ -41,7 +41,7 @@ async fn serve(store: &Memory, shutdown: &CancellationToken) -> (SocketAddr, Joi
 }
 
 #[tokio::test]
-async fn where_clients_log_in_people_do_and_probes_do_not() {
+async fn ui_requires_authentication_but_probes_and_metrics_do_not() {
     let (_directory, limits) = acl_file("user app on >secret allkeys +@all\n");
     let store = Memory::new(limits);
     let (address, _) = serve(&store, &CancellationToken::new()).await;
@@ -63,7 +63,7 @@ async fn where_clients_log_in_people_do_and_probes_do_not() {
 }
 
 #[tokio::test]
-async fn every_page() {
+async fn all_endpoints_respond() {
     let store = Memory::new(Limits::default());
     let shutdown = CancellationToken::new();
     let (address, server) = serve(&store, &shutdown).await;
@@ -95,9 +95,9 @@ async fn every_page() {
     tokio::time::timeout(Duration::from_secs(5), server).await.unwrap().unwrap();
 }
 
-/// Half-open connections and requests that never end do not keep the kubelet's probes out.
+/// Half-open connections and incomplete requests must not block the kubelet's probes.
 #[tokio::test]
-async fn the_oldest_connection_gives_way_when_there_are_too_many() {
+async fn oldest_connection_is_closed_at_the_limit() {
     let store = Memory::new(Limits { http_connections_max: 16, ..Limits::default() });
     let (address, _) = serve(&store, &CancellationToken::new()).await;
     let mut open = Vec::new();

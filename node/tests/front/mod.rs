@@ -1,4 +1,4 @@
-//! The front ends over a store in memory: what clients send on a socket, and what they get. RESP alone is tested in `redis`.
+//! Socket-level tests of the front ends, over an in-memory store. Tests of RESP alone are in the `redis` crate.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
@@ -28,7 +28,7 @@ impl Figures for Memory {
     }
 }
 
-/// What a node tells Prometheus that serves this store.
+/// Returns the metrics of a node that serves `store`.
 fn metrics(store: &Memory) -> Metrics {
     Metrics::new(Arc::new(FrontMetrics::new(&store.limits)), Registry::default())
 }

@@ -1,4 +1,4 @@
-//! Users that are changed while their clients are connected, and what clients of all interfaces share.
+//! Changes to users while their clients are connected, and the limits that clients of all interfaces share.
 
 use super::memory::{Memory, Served, acl_file, connect, exchange, is_ended, serve};
 use annulus_node::server::{Metrics, grpc};
@@ -19,7 +19,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status, Streaming};
 use tonic_prost::ProstCodec;
 
-/// A gRPC server beside a RESP server, as a node has them.
+/// Starts a gRPC server next to a RESP server, sharing state as they do in a node.
 async fn grpc_beside(served: &Served) -> SocketAddr {
     let (address, incoming) = annulus_node::net::tcp_incoming(([127, 0, 0, 1], 0).into()).await.unwrap();
     let (store, acl) = (served.store.clone(), served.acl.clone());
@@ -39,7 +39,7 @@ fn from<T>(user: &str, message: T) -> Request<T> {
     request
 }
 
-/// Connects as one user after the other.
+/// Opens an authenticated connection for each of `users`.
 async fn connected(served: &Served, users: &[&str]) -> Vec<TcpStream> {
     let mut connections = Vec::new();
     for user in users {
@@ -51,7 +51,7 @@ async fn connected(served: &Served, users: &[&str]) -> Vec<TcpStream> {
 }
 
 #[tokio::test]
-async fn who_is_revoked_is_disconnected_and_nobody_else() {
+async fn only_revoked_users_are_disconnected() {
     let (directory, limits) = acl_file(
         "user gone on >a allkeys allchannels +@all\nuser disabled on >a allkeys +@all\nuser other on >a allkeys +@all\n\
          user less on >a allkeys +@all\nuser both on >a >b allkeys +@all\nuser same on >a allkeys +@all\n",
@@ -64,7 +64,7 @@ async fn who_is_revoked_is_disconnected_and_nobody_else() {
     let revoked = ["gone a", "disabled a", "other a", "less a", "both a"];
     let mut revoked = connected(&served, &revoked).await;
     let mut kept = connected(&served, &["both b", "same a"]).await;
-    // One that only listens notices, too.
+    // A connection that only subscribes is closed too.
     exchange(&mut revoked[0], b"SUBSCRIBE news\r\n", "*3\r\n$9\r\nsubscribe\r\n$4\r\nnews\r\n:1\r\n").await;
 
     let changed = "user disabled off >a allkeys +@all\nuser other on >c allkeys +@all\n\
@@ -85,7 +85,7 @@ async fn who_is_revoked_is_disconnected_and_nobody_else() {
 }
 
 #[tokio::test]
-async fn where_logging_in_is_optional_strangers_do_everything_and_users_are_known() {
+async fn optional_login_allows_anonymous_clients_and_still_checks_users() {
     let (_directory, mut limits) =
         acl_file("user default on >secret allkeys +@all\nuser reader on >a allkeys +@read\n");
     limits.redis.login_optional = true;
@@ -102,7 +102,7 @@ async fn where_logging_in_is_optional_strangers_do_everything_and_users_are_know
     exchange(&mut users[0], b"GET a\r\n", "$1\r\ny\r\n").await;
 }
 
-/// What a client gets whose connection is one too many, until it is taken.
+/// Returns whether a new connection is rejected because of the connection limit.
 async fn is_turned_away(address: SocketAddr) -> bool {
     let mut connection = TcpStream::connect(address).await.unwrap();
     let mut said = String::new();
@@ -111,7 +111,7 @@ async fn is_turned_away(address: SocketAddr) -> bool {
 }
 
 #[tokio::test]
-async fn connections_of_all_interfaces_count_together() {
+async fn connection_limit_is_shared_by_all_interfaces() {
     let (_directory, mut limits) = acl_file("user app on >secret allkeys +@all\n");
     (limits.connections_max, limits.stalled_client_timeout) = (3, Duration::from_secs(1));
     let served = serve(Memory::new(limits)).await;
@@ -123,12 +123,12 @@ async fn connections_of_all_interfaces_count_together() {
     let mut other = KeyValueClient::new(channel(grpc).await.unwrap());
     other.put(from("app:secret", put())).await.unwrap();
     assert!(is_turned_away(served.address).await);
-    // It may be closed before or after the client takes it for open.
+    // The connection may be closed before or after the client considers it open.
     if let Ok(fourth) = channel(grpc).await {
         assert!(KeyValueClient::new(fourth).put(from("app:secret", put())).await.is_err(), "a fourth is served");
     }
 
-    // Who does not log in gives up the place, and who has may be idle.
+    // An unauthenticated connection times out, but an authenticated one may be idle.
     drop(other);
     tokio::time::sleep(Duration::from_millis(200)).await;
     let mut stranger = TcpStream::connect(served.address).await.unwrap();
@@ -137,9 +137,9 @@ async fn connections_of_all_interfaces_count_together() {
     user.put(from("app:secret", put())).await.unwrap();
 }
 
-/// Clients that ask for much and take nothing of it hold little each; another one is served all the same.
+/// Clients that request a lot of data and read none of it each get little memory, and other clients are still served.
 #[tokio::test]
-async fn replies_that_are_not_taken_are_bounded_together() {
+async fn unread_replies_share_one_memory_limit() {
     const VALUE_BYTES: usize = 1 << 20;
     const HOARDERS: usize = 20;
     let mut limits = Limits { client_bytes_max: 64 << 20, ..Limits::default() };
@@ -205,7 +205,7 @@ async fn grpc_clients_that_never_read_are_evicted_when_others_need_memory() {
     exchange(&mut resp, b"GET a\r\n", &value).await;
 }
 
-/// Asks for a value and reads nothing of the reply but that there is one.
+/// Requests a value, and reads only the headers of the reply.
 async fn reply_not_taken(channel: Channel) -> Result<tonic::Response<Streaming<GetResponse>>, Status> {
     let mut client = tonic::client::Grpc::new(channel);
     client.ready().await.unwrap();
@@ -214,9 +214,9 @@ async fn reply_not_taken(channel: Channel) -> Result<tonic::Response<Streaming<G
     client.server_streaming(request, method, ProstCodec::<GetRequest, GetResponse>::default()).await
 }
 
-/// Who opens connections without end and does not log in keeps nobody out who does.
+/// A flood of unauthenticated connections must not lock out clients that authenticate.
 #[tokio::test]
-async fn strangers_give_way_to_those_who_log_in() {
+async fn unauthenticated_connections_are_evicted_for_new_ones() {
     let (_directory, mut limits) = acl_file("user app on >secret allkeys +@all\n");
     limits.connections_max = 20;
     let (served, mut first) = connect(limits).await;
@@ -245,7 +245,7 @@ async fn strangers_give_way_to_those_who_log_in() {
 }
 
 #[tokio::test]
-async fn guesses_are_slowed_down_over_all_interfaces() {
+async fn password_guessing_is_throttled_across_interfaces() {
     let (_directory, limits) =
         acl_file("user app on >secret allkeys +@all\nuser other on >secret allkeys +@all\n");
     let (served, mut connection) = connect(limits).await;
@@ -261,7 +261,7 @@ async fn guesses_are_slowed_down_over_all_interfaces() {
 }
 
 #[tokio::test]
-async fn nothing_gets_past_the_rules_about_keys_and_channels() {
+async fn no_command_bypasses_key_and_channel_permissions() {
     let (_directory, limits) =
         acl_file("user admin on >a allkeys allchannels +@all\nuser app on >a ~app:* &app:* +@all -@dangerous\n");
     let (served, _) = connect(limits).await;
@@ -303,7 +303,7 @@ async fn nothing_gets_past_the_rules_about_keys_and_channels() {
         ("FLUSHALL", "NOPERM User app has no permissions to run the 'flushall' command"),
     ] {
         exchange(app, format!("{command}\r\n").as_bytes(), &format!("-{why}")).await;
-        // The rest of the line: scripts say where they were.
+        // Skip the rest of the line, to which script errors append their location.
         while app.read_u8().await.unwrap() != b'\n' {}
         let queued = format!("MULTI\r\n{command}\r\n");
         if command.starts_with("EVAL") && !command.ends_with("secret") {
@@ -317,12 +317,12 @@ async fn nothing_gets_past_the_rules_about_keys_and_channels() {
         }
     }
     exchange(admin, b"EXISTS app:2 app:c\r\nGET secret\r\n", ":0\r\n$1\r\nx\r\n").await;
-    // Its numbers are no keys.
+    // The numeric arguments of this command are not keys.
     exchange(app, b"ANNULUS CONSISTENCY 1 2 STRICT\r\n", "+OK\r\n").await;
 }
 
 #[tokio::test]
-async fn a_user_learns_nothing_of_keys_that_it_may_not_read() {
+async fn user_learns_nothing_about_keys_that_it_may_not_read() {
     let (_directory, limits) =
         acl_file("user all on >a allkeys allchannels +@all\nuser app on >a ~app:* allchannels +@all\n");
     let (served, _) = connect(limits).await;

@@ -1,4 +1,4 @@
-//! A node whose ring is older than a sender's answers at once about partitions whose lists are the same in both.
+//! A node whose ring is older than the sender's responds immediately for partitions whose preference lists are the same in both.
 
 use super::cluster::{Cluster, incarnation};
 use super::sender::Sender;
@@ -11,7 +11,7 @@ use std::time::Duration;
 const PATIENCE: Duration = Duration::from_secs(10);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_requests_about_changed_lists_wait_for_the_ring_of_their_sender() {
+async fn only_requests_for_changed_partitions_wait_for_the_newer_ring() {
     let mut cluster = Cluster::new(3, 16);
     cluster.start(0, Limits { disk_reserve_bytes: 0, ..Limits::default() }).await;
     let mut newer = cluster.view.ring().clone();
@@ -47,7 +47,7 @@ async fn only_requests_about_changed_lists_wait_for_the_ring_of_their_sender() {
     sender.send(Frame { epoch: newer.epoch, ring, ..Frame::default() }).await;
     assert_eq!(tokio::time::timeout(PATIENCE, sender.replies()).await.unwrap(), nothing(1));
 
-    // Now it is the sender that is behind, and only where the lists have changed.
+    // Now the sender is behind, which matters only for the partition whose list has changed.
     let requests = vec![request(3, &changed, newer.epoch - 1), request(4, &same, newer.epoch - 1)];
     sender.send(Frame { epoch: newer.epoch - 1, requests, ..Frame::default() }).await;
     let replies = tokio::time::timeout(PATIENCE, sender.replies()).await.unwrap();

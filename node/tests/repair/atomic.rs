@@ -34,7 +34,7 @@ fn replicas(ring: &VirtualRing, key: &str) -> Vec<usize> {
     ring.view.placement(partition).unwrap().preference.iter().map(|member| member.0.into()).collect()
 }
 
-/// A key whose slot this node leads.
+/// Returns a key whose slot `node` leads.
 fn led_by(ring: &VirtualRing, node: usize) -> String {
     (0..).map(|number| format!("key{number}")).find(|key| replicas(ring, key)[0] == node).unwrap()
 }
@@ -66,7 +66,7 @@ async fn a_leader_that_is_cut_off_at_any_step_leaves_all_writes_or_none() {
         sleep(Duration::from_millis(steps * LATENCY_MS + LATENCY_MS / 2)).await;
         ring.isolated.send_replace(Some(victim));
         let reply = transaction.await.unwrap();
-        // The remaining replicas resolve the intent by themselves.
+        // The remaining replicas resolve the intent on their own.
         sleep(Duration::from_secs(6)).await;
         let after = counters(&ring, 3, &keys).await;
         assert_eq!(after[0], after[1], "node {victim} after {steps} steps: {reply:?}");
@@ -104,7 +104,7 @@ async fn transactions_with_different_home_slots_on_the_same_keys_all_commit() {
     let ring = started().await;
     ring.network.latency_ms.store(1, Relaxed);
     let keys: Vec<String> = (0..NODES).map(|node| led_by(&ring, node)).collect();
-    // A script's only named key is in its home slot.
+    // The script's only declared key determines its home slot.
     let script = "local last for _, key in ipairs(ARGV) do last = redis.call('INCR', key) end return last";
     let run = async |node: usize| {
         let mut client = ring.client(node).await;
@@ -125,7 +125,7 @@ async fn a_script_that_needs_another_slot_only_in_its_first_execution_commits() 
     let ring = started().await;
     let (key, other) = (led_by(&ring, 0), led_by(&ring, 1));
     let mut client = ring.client(0).await;
-    // The slot's ballot is in force, so the first execution reads the leader's own copies.
+    // Prepare the slot's ballot, so that the first execution reads the leader's local copies.
     client.incr::<_, _, ()>(&key, 1).await.unwrap();
     // A plain write that only the other replicas have makes the leader execute again.
     let newer = format!("{{{key}}}newer");
@@ -154,7 +154,7 @@ async fn script_does_not_fail_on_an_unavailable_slot_that_it_only_guessed() {
     client.set::<_, _, ()>(&flag, 1).await.unwrap();
     ring.network.cut.send_replace((0..3).flat_map(|up| [[up, 3], [3, up], [up, 4], [4, up]]).collect());
     sleep(Duration::from_secs(3)).await;
-    // The first execution takes the flag for absent.
+    // The first execution assumes that the flag does not exist.
     let script = "if not redis.call('GET', ARGV[1]) then redis.call('INCR', ARGV[2]) end
         return redis.call('INCR', KEYS[1])";
     let mut eval = cmd("EVAL");
@@ -171,14 +171,15 @@ async fn large_exec_publishes_an_event_for_each_command() {
     let (mut client, mut subscriber) = (ring.client(0).await, ring.subscriber(0).await);
     ask::<()>(&mut client, "CONFIG SET notify-keyspace-events EA").await;
     subscriber.subscribe("__keyevent@0__:incrby").await.unwrap();
-    // The events have more than 1 MiB.
+    // The events total more than 1 MiB.
     let keys: Vec<String> = (0..60).map(|number| format!("{number}:{}", "k".repeat(20_000))).collect();
     increment_all(client, keys.clone()).await.unwrap();
     let events = subscriber.on_message().take_until(sleep(Duration::from_secs(5)));
     assert_eq!(events.count().await, keys.len());
 }
 
-/// Stores an undecided intent that writes a key, at its replicas. Its own slot is the home slot of another attempt, in the first ballot.
+/// Stores an undecided intent that writes `key` on the key's replicas. Its slot is also the home slot of another attempt, in the
+/// first ballot.
 fn plant_intent(ring: &VirtualRing, key: &str, condition: Condition) {
     let ballot = BallotNumber { counter: 2, actor: Actor::of_transactions(9, 2) };
     let item = Item { key: Bytes::from(key.to_owned()), object: written(&Object::default(), 1, 1, b"1").encode() };
@@ -258,7 +259,7 @@ async fn a_transaction_reads_up_to_its_limit_however_the_bytes_are_spread_over_s
     assert_eq!(client.incr(0, 1).await, Ok(1), "the locks are released");
 }
 
-/// Not a script: its time limits are in real time, so the result would depend on the speed of the CPU.
+/// This does not use a script, whose time limits are in real time, because the result would then depend on the CPU's speed.
 #[tokio::test(start_paused = true)]
 async fn a_transaction_over_thousands_of_slots_may_take_longer_than_the_request_timeout() {
     let ring = started().await;
@@ -275,7 +276,7 @@ async fn fill_disks(ring: &VirtualRing, nodes: &[usize]) {
     nodes
         .iter()
         .for_each(|&node| ring.engines[node].set_disk(DiskSpace { bytes_free: 64 << 20, bytes_total: 1 << 40 }));
-    // A node that has found plenty of space relies on that for 100 ms of real time.
+    // A node that has found plenty of free space caches that result for 100 ms of real time.
     std::thread::sleep(Duration::from_millis(150));
     sleep(Duration::from_secs(3)).await;
 }
@@ -303,7 +304,7 @@ async fn full_disks_refuse_a_transaction_as_a_whole_and_allow_deletions() {
     assert_eq!(counters(&ring, 1, &keys).await, [0; 3]);
 }
 
-/// The new replica may decide the batch once its list serves.
+/// The new replica may decide the batch once the new preference list takes effect.
 #[tokio::test(start_paused = true)]
 async fn a_batch_that_only_a_new_replica_had_room_for_has_an_unknown_outcome() {
     let mut ring = VirtualRing::with(NODES, 64);

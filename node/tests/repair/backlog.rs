@@ -14,7 +14,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 const SECOND: Duration = Duration::from_secs(1);
-/// Enough for half a minute if each round dealt with one batch of them.
+/// Number of objects that would occupy the collector for half a minute if each round processed only one batch.
 const BACKLOG: usize = 60_000;
 
 async fn started() -> VirtualRing {
@@ -31,7 +31,7 @@ async fn dbsize(client: &mut MultiplexedConnection) -> usize {
     cmd("DBSIZE").query_async(client).await.unwrap()
 }
 
-/// Sets keys that expire one after the other, within `from_ms..from_ms + 10 * keys.len()`.
+/// Sets keys that expire one after another, within `from_ms..from_ms + 10 * keys.len()`.
 async fn set_expiring(client: &mut MultiplexedConnection, keys: &[String], from_ms: u64) {
     let mut writes = pipe();
     for (key, after_ms) in keys.iter().zip((from_ms..).step_by(10)) {
@@ -46,7 +46,7 @@ async fn subscribe_to_expiry(ring: &VirtualRing, node: usize) -> PubSub {
     subscriber
 }
 
-/// The keys of the events that have arrived, sorted.
+/// Returns the sorted keys of the events that have arrived.
 async fn received(subscriber: &mut PubSub) -> Vec<String> {
     let messages = subscriber.on_message().take_until(sleep(SECOND / 10));
     let mut keys: Vec<String> = messages.map(|message| message.get_payload().unwrap()).collect().await;
@@ -90,7 +90,7 @@ async fn keys_expire_after_a_restart_and_at_their_latest_ttl() {
     for (key, seconds) in [("{a}first", 1), ("{a}extended", 6), ("{a}persisted", 6), ("{a}late", 60)] {
         client.set_ex::<_, _, ()>(key, "value", seconds).await.unwrap();
     }
-    // The slot has been scanned for the first key by then.
+    // By then, the slot has been scanned to expire the first key.
     sleep(4 * SECOND).await;
     client.expire::<_, ()>("{a}extended", 50).await.unwrap();
     client.persist::<_, ()>("{a}persisted").await.unwrap();
@@ -171,7 +171,8 @@ async fn keys_expire_while_a_node_is_down_and_tombstones_pile_up() {
     sleep(20 * SECOND).await;
     assert_eq!(dbsize(&mut client).await, 2);
     assert_eq!(received(&mut subscriber).await, [""; 0]);
-    // Expired keys that the third node has missed stay until anti-entropy, which does not run here, brings them to it.
+    // Expired keys that the third node has missed remain until anti-entropy copies them to it, and anti-entropy does not run
+    // here.
     assert!(ring.stored() <= keys.len() + 1, "{} objects are left", ring.stored());
     ring.stop().await;
 }
@@ -180,7 +181,7 @@ async fn keys_expire_while_a_node_is_down_and_tombstones_pile_up() {
 async fn moves_are_finished_while_a_node_is_down_and_flushed_keys_pile_up() {
     const JOBS: usize = 100;
     let mut ring = VirtualRing::new();
-    // At higher levels a move is one transaction, and leaves nothing to finish.
+    // At higher data levels a move is one transaction, and leaves nothing to finish.
     ring.view = RingView::new(Ring { level: LEVEL_NOTES, ..ring.view.ring().clone() }).unwrap();
     ring.plant(names("planted", BACKLOG), &written(&Object::default(), 1, START_MS - 100_000, b"value"));
     ring.start().await;
@@ -190,7 +191,7 @@ async fn moves_are_finished_while_a_node_is_down_and_flushed_keys_pile_up() {
     let mut pushes = pipe();
     queues.iter().for_each(|queue| _ = pushes.rpush(queue, "job").ignore());
     pushes.exec_async(&mut client).await.unwrap();
-    // Node 2 is cut off with moves at every step.
+    // Stagger the moves, so that node 2 is cut off with some at every step.
     for (job, mut worker) in workers.into_iter().enumerate() {
         let lmove = cmd("LMOVE").arg(&queues[job]).arg(&taken[job]).arg(&["LEFT", "LEFT"]).clone();
         tokio::spawn(async move { lmove.exec_async(&mut worker).map(drop).await });
@@ -216,7 +217,7 @@ async fn events_around_a_pause(delay: Duration) -> [usize; 2] {
     let mut subscriber = subscribe_to_expiry(&ring, 1).await;
     set_expiring(&mut client, &keys, 1000).await;
     sleep(delay).await;
-    // A paused node does not see time pass. The others notice the pause once they send it something.
+    // A paused node's clock does not advance. The other nodes notice the pause when they send it a message.
     ring.isolated.send_replace(Some(2));
     *ring.stopped_clock.lock().unwrap() = Some((2, ring.now_ms()));
     let publish = async |node| ring.client(node).await.publish::<_, _, ()>("channel", "message").await.unwrap();

@@ -15,10 +15,10 @@ use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
 const NODES: usize = 3;
-/// Enough for a woken client to take its element, and far less than the interval at which it polls.
+/// Long enough for a woken client to pop its element, and much shorter than its polling interval.
 const SETTLE: Duration = Duration::from_millis(100);
 
-/// Blocking commands, each of one client, in the order in which they are sent; and the writes that follow.
+/// Scenarios: the blocking commands, one per client in the order in which they are sent, and the writes that follow.
 const SCENES: &[(&[&str], &[&str])] = &[
     (&["BLPOP {q}1 0"; 5], &["RPUSH {q}1 a b c d e"]),
     (&["BRPOP {q}1 0", "BLPOP {q}1 0", "BRPOP {q}1 0", "BLPOP {q}1 0"], &["RPUSH {q}1 a b c"]),
@@ -26,7 +26,7 @@ const SCENES: &[(&[&str], &[&str])] = &[
     (&["BLMOVE {q}1 {q}2 LEFT RIGHT 0", "BLPOP {q}1 0", "BLMOVE {q}1 {q}2 RIGHT LEFT 0"], &["RPUSH {q}1 a b c d"]),
     (&["BLMOVE {q}1 {q}2 LEFT RIGHT 0", "BLPOP {q}2 0", "BLPOP {q}1 0"], &["RPUSH {q}1 a"]),
     (&["BZPOPMIN {q}1 0", "BZPOPMAX {q}1 0", "BZPOPMIN {q}1 0"], &["ZADD {q}1 1 a 2 b 3 c 4 d"]),
-    // Of several keys.
+    // Scenarios with several keys.
     (&["BLPOP {q}1 {q}2 0", "BLPOP {q}2 0", "BLPOP {q}1 0"], &["RPUSH {q}2 a", "RPUSH {q}2 b", "RPUSH {q}1 c"]),
     (&["BLPOP {q}2 0", "BLPOP {q}1 {q}2 0", "BLPOP {q}2 {q}1 0"], &["RPUSH {q}2 a b", "RPUSH {q}1 c"]),
     (&["BLPOP {q}1 {q}2 0"], &["MULTI", "RPUSH {q}1 a", "RPUSH {q}2 b", "EXEC"]),
@@ -113,7 +113,7 @@ async fn stream_entries_go_to_the_consumers_of_a_group_in_turn_and_to_every_read
     ring.stop().await;
 }
 
-/// For each scene, the replies to the blocked clients and the elements that are left.
+/// Returns, for each scenario, the replies to the blocked clients and the remaining elements.
 async fn play_scenes(connect: Connect<'_>) -> Vec<Vec<Value>> {
     let (mut client, mut outcomes) = (connect(0).await, Vec::new());
     for (commands, writes) in SCENES {

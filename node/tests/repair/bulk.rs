@@ -1,4 +1,4 @@
-//! A node that joins and gets partitions of many pages.
+//! A joining node that copies partitions of many pages.
 
 use super::cluster::{Cluster, until, written};
 use annulus_node::config::Limits;
@@ -17,7 +17,7 @@ const KEYS: u32 = 1600;
 const VALUE_BYTES: usize = 16 << 10;
 const WRITTEN_AT_MS: u64 = 1_700_000_000_000;
 
-/// The ring of three nodes that hold everything, with a fourth that is to hold it too.
+/// Returns a ring in which three nodes store all partitions, and a fourth is being filled with them.
 fn joining(everyone: &Ring) -> Ring {
     let mut ring = everyone.clone();
     ring.epoch += 1;
@@ -43,7 +43,7 @@ fn object(number: u32) -> Bytes {
     written(&Object::default(), 1, WRITTEN_AT_MS, &value).encode()
 }
 
-/// Three nodes that hold so many objects, and a fourth that is to get them; none of them runs.
+/// Returns a stopped cluster of three nodes with `keys` objects, and an empty fourth node that is joining.
 fn joiner_of(keys: u32) -> Cluster {
     let mut cluster = Cluster::new(JOINER + 1, PARTITIONS);
     cluster.view = RingView::new(joining(cluster.view.ring())).unwrap();
@@ -53,7 +53,7 @@ fn joiner_of(keys: u32) -> Cluster {
     cluster
 }
 
-/// Has the fourth node get so many objects, at so many bytes a second at most.
+/// Lets the fourth node copy `keys` objects at the given rate limit, and verifies the result.
 async fn joins(keys: u32, copy_bytes_per_second: u64) {
     let mut cluster = joiner_of(keys);
     cluster.view = RingView::new(Ring { copy_bytes_per_second, ..cluster.view.ring().clone() }).unwrap();
@@ -74,14 +74,14 @@ async fn joins(keys: u32, copy_bytes_per_second: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn partitions_of_many_pages_arrive_whole() {
+async fn partitions_of_many_pages_are_copied_completely() {
     joins(KEYS, COPY_BYTES_PER_SECOND).await;
 }
 
-/// All holders are lost, or all that have the writes. One node has copied everything before: a newcomer, or one that was to be a
-/// holder and then was not.
+/// All replicas are lost, or all that have the writes. One node has copied everything before: a new replica, or a node whose move
+/// was cancelled.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_node_has_copied_outlives_those_that_it_came_from() {
+async fn copied_data_outlives_the_loss_of_its_sources() {
     for (lost, keeper) in [(3, 3), (3, 6), (2, 6)] {
         newcomers_copy_from(lost, keeper).await;
     }
@@ -116,7 +116,7 @@ async fn newcomers_copy_from(lost: usize, keeper: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nothing_is_copied_faster_than_the_ring_allows() {
+async fn copying_respects_the_rate_limit_of_the_ring() {
     let bytes = u64::from(KEYS) / 10 * VALUE_BYTES as u64;
     let began = Instant::now();
     joins(KEYS / 10, bytes / 2).await;

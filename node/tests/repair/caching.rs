@@ -21,7 +21,7 @@ impl Tracker {
         tracker
     }
 
-    /// Returns what arrives within 100 ms.
+    /// Sends commands, and returns the data that arrives within 100 ms.
     async fn send(&mut self, lines: &str) -> String {
         self.0.write_all(format!("{lines}\r\n").as_bytes()).await.unwrap();
         self.received_within(Duration::from_millis(100)).await
@@ -36,7 +36,7 @@ impl Tracker {
         String::from_utf8(bytes).unwrap()
     }
 
-    /// Removes the keys that are invalidated within this time.
+    /// Removes from `stale` the keys that are invalidated within `time`.
     async fn invalidate(&mut self, stale: &mut BTreeSet<String>, time: Duration) {
         let received = self.received_within(time).await;
         if received.contains(INVALIDATE_ALL) {
@@ -50,7 +50,7 @@ fn invalidation(key: &str) -> String {
     format!("{INVALIDATE}*1\r\n${}\r\n{key}\r\n", key.len())
 }
 
-/// Five nodes, so that the client's node has no replica of some keys.
+/// Starts five nodes, so that the client's node is not a replica of some keys.
 async fn started() -> VirtualRing {
     let mut ring = VirtualRing::with(5, 16);
     ring.start().await;
@@ -60,7 +60,8 @@ async fn started() -> VirtualRing {
 #[tokio::test(start_paused = true)]
 async fn keys_that_change_while_a_node_is_cut_off_are_invalidated() {
     const KEYS: u32 = 200;
-    // Shorter than the timeout of a stream, of the contact with a peer, and of a subscription; and longer than all.
+    // The gaps are just shorter than the timeouts for a stream, for contact with a peer, and for a subscription, and then longer
+    // than all three.
     for (options, gap_ms) in [("BCAST", 600), ("BCAST", 1800), ("BCAST", 4000), ("BCAST", 9000), ("", 4000)] {
         let mut ring = started().await;
         let (mut tracker, writer) = (Tracker::connect(&ring, 2, options).await, ring.client(0).await);
@@ -98,7 +99,7 @@ async fn a_cache_is_invalidated_during_a_partition_and_usable_afterwards() {
     ring.stop().await;
 }
 
-/// The other replicas report its keys. Some clients cannot parse an invalidation of everything.
+/// The other replicas report changes to its keys. Some clients cannot parse an invalidation of all keys.
 #[tokio::test(start_paused = true)]
 async fn the_loss_of_one_other_node_does_not_empty_a_cache() {
     let mut ring = started().await;

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
 
-/// What a power cut would leave of a running node's disk.
+/// Returns the contents that a running node's disk would have after a power failure.
 fn crash_image(engine: &MemoryEngine) -> Arc<MemoryEngine> {
     let image = Arc::new(MemoryEngine::new());
     for space in [Space::Data, Space::Meta] {
@@ -34,7 +34,7 @@ fn log_records(engine: &MemoryEngine) -> usize {
 
 async fn assert_restored_exactly(engine: &MemoryEngine, now_ms: u64) {
     let [logged, rolled_back] = [crash_image(engine), crash_image(engine)];
-    // As an earlier release does at its start.
+    // An earlier release deletes this key at startup.
     rolled_back.commit(&[Change::Remove { space: Space::Meta, key: Bytes::from_static(b"sums") }]).unwrap();
     let [restored, recounted]: [Replica; 2] = [&logged, &rolled_back].map(|image| replica(image).0);
     assert_eq!(logged.scanned(Space::Data).scans, 0, "objects were read");
@@ -50,7 +50,7 @@ async fn assert_restored_exactly(engine: &MemoryEngine, now_ms: u64) {
     assert_eq!(shown(&restored).await, shown(&recounted).await);
     let hour_later = now_ms + 3_600_000;
     let is_missed = |slot: &usize| exact.is_due(*slot, hour_later) && !ours.is_due(*slot, hour_later);
-    // A recount also has all slots scanned once a database was flushed.
+    // After a flush, a recount marks all slots for scanning, so the two cannot be compared.
     if recounted.flushes() == 0 {
         assert_eq!((0..usize::from(SLOTS)).find(is_missed), None, "the collector would miss a slot");
     }
@@ -84,7 +84,7 @@ async fn restored_counts_equal_a_recount() {
         if round >= 5 {
             command("FLUSHDB").exec_async(&mut client).await.unwrap();
         }
-        // With writes in flight, and once the collector has been at work.
+        // Check once with writes in flight, and once after the collector has run.
         for pause_ms in [0, 8000] {
             sleep(Duration::from_millis(pause_ms)).await;
             assert_restored_exactly(&ring.engines[1], ring.now_ms()).await;

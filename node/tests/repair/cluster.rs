@@ -1,4 +1,4 @@
-//! Whole nodes in this process, on engines in memory, over sockets whose bytes are counted and can be held back.
+//! Whole nodes in this process, with in-memory engines and with sockets whose traffic is counted and can be blocked.
 
 use annulus_node::config::Limits;
 use annulus_node::net::{self, BoxedIo, Connector};
@@ -28,26 +28,26 @@ use uuid::Uuid;
 /// Nodes of one ring.
 pub struct Cluster {
     pub engines: Vec<Arc<MemoryEngine>>,
-    /// What each node keeps aside of what it copies.
+    /// The ring that the nodes start with.
     pub view: RingView,
-    /// Bytes on connections between nodes, in both directions.
+    /// Bytes transferred between nodes, in both directions.
     pub wire: Arc<AtomicU64>,
     /// How far all nodes' wall clocks are ahead of this machine's.
     pub ahead_ms: Arc<AtomicU64>,
-    /// While set, nothing that nodes say to those whom they have called gets out.
+    /// While this is set, nodes cannot send on the connections that they have opened.
     pub hold: Arc<AtomicBool>,
-    /// Two nodes between which nothing gets through.
+    /// Two nodes between which all traffic is blocked.
     pub apart: Arc<Mutex<Option<[usize; 2]>>>,
-    /// With them nodes speak TLS, and take only rings that are signed.
+    /// If set, the nodes use TLS and accept only signed rings.
     pub keys: Option<Keys>,
     ports: Vec<[u16; 4]>,
     running: Vec<Option<(CancellationToken, JoinHandle<()>)>>,
 }
 
-/// UID of all clusters here.
+/// UID of all test clusters.
 pub const CLUSTER: &str = "00000000-0000-0000-0000-000000000007";
 
-/// What the operator of a cluster has, and the folder of its nodes.
+/// The operator's keys, and the directory with the nodes' credentials.
 pub struct Keys {
     pub authority: Authority,
     pub signer: RingSigner,
@@ -62,12 +62,12 @@ impl Keys {
         keys
     }
 
-    /// Credentials for an hour from now.
+    /// Issues credentials that are valid for an hour from now.
     pub fn issue(&self, role: Role) -> Bundle {
         self.issue_at(role, UnixTime::now())
     }
 
-    /// Credentials for an hour from then.
+    /// Issues credentials that are valid for an hour from `time`.
     pub fn issue_at(&self, role: Role, time: UnixTime) -> Bundle {
         let subject = Subject {
             role,
@@ -84,7 +84,7 @@ impl Keys {
     }
 }
 
-/// A port below those that the system gives to connections, which could take it before it is listened at.
+/// Returns a free port below the ephemeral range, so that no outgoing connection takes it before the node binds it.
 fn free_port() -> u16 {
     static NEXT: AtomicU16 = AtomicU16::new(0);
     loop {
@@ -101,17 +101,17 @@ pub fn wall_ms() -> u64 {
 }
 
 pub fn incarnation(node: usize) -> Uuid {
-    // With the bits of a real one, by which transactions are told from plain writes.
+    // Set the bits of a real UUID, which distinguish plain writes from transactions.
     Uuid::from_u128((1 << 63) + 100 + node as u128)
 }
 
 impl Cluster {
-    /// Nodes that hold everything.
+    /// Creates a cluster in which every node stores all partitions.
     pub fn new(nodes: usize, partitions: u32) -> Self {
         Self::with_replicas(u8::try_from(nodes).unwrap(), nodes, partitions)
     }
 
-    /// Nodes of which n hold each partition.
+    /// Creates a cluster with `n` replicas of each partition.
     pub fn with_replicas(n: u8, nodes: usize, partitions: u32) -> Self {
         let ports: Vec<[u16; 4]> = (0..nodes).map(|_| [(); 4].map(|()| free_port())).collect();
         let members = (0..nodes).map(|node| Wanted {
@@ -141,12 +141,12 @@ impl Cluster {
         }
     }
 
-    /// Puts objects straight onto a node's disk, while the node does not run.
+    /// Writes objects directly to the disk of a stopped node.
     pub fn plant(&self, node: usize, items: impl IntoIterator<Item = (Bytes, Bytes)>) {
         assert!(self.running[node].is_none());
         let put =
             |(key, value): (Bytes, Bytes)| Change::Put { space: Space::Data, key: self.storage_key(&key), value };
-        // Without the header of its checkpoint, the node counts its objects again.
+        // Without its checkpoint's header, the node recounts its objects.
         let header = Change::Remove { space: Space::Meta, key: Bytes::from_static(b"sums") };
         let changes: Vec<Change> = items.into_iter().map(put).chain([header]).collect();
         self.engines[node].commit(&changes).unwrap();
@@ -156,7 +156,7 @@ impl Cluster {
         annulus_node::replica::storage_key(self.view.token(key), key)
     }
 
-    /// What is on a node's disk under a key.
+    /// Returns a key's object from a node's disk.
     pub fn stored(&self, node: usize, key: &[u8]) -> Option<Bytes> {
         self.engines[node].get(Space::Data, &self.storage_key(key)).unwrap()
     }
@@ -165,7 +165,7 @@ impl Cluster {
         self.start_on(node, self.engines[node].clone(), limits).await;
     }
 
-    /// Starts a node on an engine that wraps its own.
+    /// Starts a node on `engine`, which wraps the node's own engine.
     pub async fn start_on(&mut self, node: usize, engine: Arc<dyn Engine>, limits: Limits) {
         let tls = self.keys.as_ref().map(|keys| {
             let folder = keys.folder.path();
@@ -199,7 +199,7 @@ impl Cluster {
         self.running[node] = Some((stop, tokio::spawn(async move { run.await.unwrap() })));
     }
 
-    /// What a node opens connections to the others with.
+    /// Returns the connector with which a node connects to the others.
     fn connector(&self, node: usize) -> Connector {
         let (connect, ports) = (net::tcp_connector(), self.ports.clone());
         let (wire, hold, apart) = (self.wire.clone(), self.hold.clone(), self.apart.clone());
@@ -215,17 +215,17 @@ impl Cluster {
         })
     }
 
-    /// `host:port` where a node answers clients that speak RESP.
+    /// Returns a node's RESP address, as `host:port`.
     pub fn client_address(&self, node: usize) -> String {
         format!("127.0.0.1:{}", self.ports[node][0])
     }
 
-    /// `host:port` where a node answers its peers.
+    /// Returns a node's peer address, as `host:port`.
     pub fn peer_address(&self, node: usize) -> String {
         format!("127.0.0.1:{}", self.ports[node][2])
     }
 
-    /// What the operator speaks to a node through.
+    /// Connects to a node's control API, as the operator does.
     pub async fn control(&self, node: usize) -> ControlClient<Channel> {
         ControlClient::connect(format!("http://{}", self.peer_address(node))).await.unwrap()
     }
@@ -238,7 +238,7 @@ impl Cluster {
     }
 }
 
-/// Waits until something is so.
+/// Polls until `done` returns `true`, and panics after `patience`.
 pub async fn until(what: &str, patience: Duration, mut done: impl AsyncFnMut() -> bool) {
     let began = Instant::now();
     while !done().await {
@@ -247,12 +247,12 @@ pub async fn until(what: &str, patience: Duration, mut done: impl AsyncFnMut() -
     }
 }
 
-/// A write of one actor, on top of what a replica has.
+/// Returns `before` with a value written by `actor`.
 pub fn written(before: &Object, actor: u64, millis: u64, value: &[u8]) -> Object {
     put(before, actor, millis, None, Payload::Bytes(Bytes::copy_from_slice(value)))
 }
 
-/// The same with a time of expiry, or of a tombstone.
+/// Returns `before` with a payload written by `actor`, which may be a tombstone or have an expiry.
 pub fn put(before: &Object, actor: u64, millis: u64, expires_at_ms: Option<u64>, payload: Payload) -> Object {
     let actor = Actor { incarnation: actor, birth: 1 };
     let timestamp = dynamo::hlc::Hlc::from_wall(millis);
@@ -278,7 +278,7 @@ impl Counted {
     }
 }
 
-/// Has a task look again in a moment.
+/// Returns `Pending`, and wakes the task again shortly.
 fn later<T>(cx: &TaskContext<'_>) -> Poll<T> {
     let waker = cx.waker().clone();
     tokio::spawn(async move {

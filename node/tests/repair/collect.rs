@@ -1,4 +1,4 @@
-//! What is deleted or has expired leaves the disks, and nothing of it comes back.
+//! Deleted and expired keys are removed from disk, and are never resurrected.
 
 use super::cluster::{Cluster, incarnation, put, until, wall_ms, written};
 use annulus_node::config::Limits;
@@ -45,17 +45,17 @@ fn expiring(number: usize, at_ms: u64) -> Object {
     put(&Object::default(), 1, wall_ms() - 60_000, Some(at_ms), payload)
 }
 
-/// How many of the keys a node has on its disk.
+/// Returns how many of `keys` a node has on disk.
 fn stored(cluster: &Cluster, node: usize, keys: impl IntoIterator<Item = usize>) -> usize {
     keys.into_iter().filter(|&number| cluster.stored(node, &key(number)).is_some()).count()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn deleted_and_expired_keys_leave_every_disk_and_the_others_stay() {
+async fn deleted_and_expired_keys_are_removed_from_all_disks_and_others_remain() {
     const EACH: usize = 1500;
     let hour_ms = 3_600_000;
     let mut cluster = Cluster::new(NODES, 64);
-    // By turns: live, deleted, expired, to expire in an hour.
+    // The keys cycle through live, deleted, expired, and expiring in an hour.
     let now = wall_ms();
     let object = |number: usize| match number % 4 {
         0 => live(number),
@@ -83,7 +83,7 @@ async fn deleted_and_expired_keys_leave_every_disk_and_the_others_stay() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_was_away_brings_nothing_back() {
+async fn member_that_was_down_does_not_resurrect_deleted_keys() {
     let mut cluster = Cluster::new(NODES, 64);
     let old: Vec<(Bytes, Bytes)> = (0..100).map(|number| (key(number), live(number).encode())).collect();
     let dead: Vec<(Bytes, Bytes)> =
@@ -105,7 +105,7 @@ async fn a_member_that_was_away_brings_nothing_back() {
     cluster.stop().await;
 }
 
-/// Asks a node directly what it says to a stage of a collection; positions that it refuses.
+/// Sends one stage of garbage collection directly to a node. Returns the indexes of the objects that it rejects.
 async fn refused(cluster: &Cluster, node: usize, stage: Stage, objects: &[DeadObject]) -> Vec<u32> {
     let mut client = PeerClient::connect(format!("http://{}", cluster.peer_address(node))).await.unwrap();
     let request = CollectRequest {
@@ -122,18 +122,18 @@ async fn refused(cluster: &Cluster, node: usize, stage: Stage, objects: &[DeadOb
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_holder_refuses_what_it_has_otherwise_and_what_a_hint_may_be_for() {
+async fn replica_refuses_to_collect_objects_that_differ_or_have_a_hint() {
     let mut cluster = Cluster::new(NODES, 64);
     let dead = deleted(&live(0)).encode();
     let items = [
         (key(0), dead.clone()),
         (key(1), dead.clone()),
-        // Not dead; and another object than the one that is asked about.
+        // A live object, and a different object from the one in the request.
         (key(2), live(2).encode()),
         (key(3), put(&live(3), 3, wall_ms() - 30_000, None, Payload::Tombstone).encode()),
     ];
     cluster.plant(0, items.clone());
-    // An older value for a member that is away.
+    // A hint with an older value, for a member that is down.
     let mut hint_key = incarnation(2).as_bytes().to_vec();
     hint_key.extend_from_slice(&cluster.storage_key(&key(1)));
     let hint = Change::Put { space: Space::Hints, key: Bytes::from(hint_key), value: live(0).encode() };
@@ -153,9 +153,9 @@ async fn a_holder_refuses_what_it_has_otherwise_and_what_a_hint_may_be_for() {
     cluster.stop().await;
 }
 
-/// A write whose copies are still on their way could bring back what is collected in the meantime.
+/// A write that is still being replicated could resurrect a key that is collected meanwhile.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_holder_waits_for_writes_that_are_under_way() {
+async fn replica_waits_for_in_flight_writes_before_collection() {
     let mut cluster = Cluster::new(NODES, 64);
     for node in 0..NODES {
         cluster.start(node, limits()).await;
@@ -170,7 +170,7 @@ async fn a_holder_waits_for_writes_that_are_under_way() {
     };
     let everywhere = |number: usize| (0..NODES).all(|node| stored(&cluster, node, [number]) == 1);
     set(1).await;
-    // Everyone is connected, and heartbeats are known well enough.
+    // Wait until all nodes are connected and have seen enough heartbeats.
     until("the first write's copies", PATIENCE, async || everywhere(1)).await;
     tokio::time::sleep(Duration::from_secs(2)).await;
     cluster.hold.store(true, Ordering::Relaxed);
@@ -187,7 +187,7 @@ async fn a_holder_waits_for_writes_that_are_under_way() {
     cluster.stop().await;
 }
 
-/// Of 1,024 partitions, one call looks into 512 at most, and into none that is known to be empty.
+/// One call reads at most 512 of the 1,024 partitions, but skips those that are known to be empty.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_scan_of_a_nearly_empty_ring_takes_one_call() {
     let mut cluster = Cluster::new(NODES, 1024);

@@ -1,4 +1,4 @@
-//! Replicas that differ become equal, at a cost that goes with what differs.
+//! Anti-entropy makes divergent replicas converge, at a cost proportional to their differences.
 
 use super::cluster::{Cluster, incarnation, until, wall_ms, written};
 use super::sender::Sender;
@@ -17,13 +17,14 @@ fn key(number: usize) -> Bytes {
     Bytes::from(format!("key:{number:08}"))
 }
 
-/// What every node is to have in the end of the keys that differ, and how many bytes of them have to travel.
+/// The expected final objects of the divergent keys, and the number of bytes that must be transferred.
 struct Divergence {
     wanted: BTreeMap<Bytes, Bytes>,
     bytes: usize,
 }
 
-/// The same items everywhere, but for some keys that are missing somewhere, older somewhere, or written concurrently.
+/// Stores the same items on all nodes, except for some keys that are missing or stale on some nodes, or were written
+/// concurrently.
 fn diverge(cluster: &Cluster, keys: usize, differing: usize, value_bytes: usize) -> Divergence {
     let value = |number: usize, version: u8| {
         let mut value = format!("{number}.{version}.").into_bytes();
@@ -54,7 +55,7 @@ fn diverge(cluster: &Cluster, keys: usize, differing: usize, value_bytes: usize)
                     objects[1] = Some(written(&first, 3, wall_ms() - 30_000, &value(number, 3)));
                 }
             }
-            // The oracle: all states merged, in no particular order.
+            // The expected object is the merge of all states, in any order.
             let merged = objects.iter().flatten().fold(Object::default(), |merged, object| merged.merge(object));
             let merged = merged.encode();
             let behind =
@@ -90,24 +91,24 @@ async fn until_equal(cluster: &Cluster, divergence: &Divergence, limit: Duration
     }
 }
 
-/// Name of the threads that serve the measured nodes, by which they are told from those of tests beside this one.
+/// Name of the threads that run the measured nodes, which distinguishes them from those of concurrent tests.
 const MEASURED: &str = "measured-nodes";
 
-/// Processor time of these threads.
+/// Returns the CPU time of the measured threads.
 fn cpu() -> Duration {
     let threads = std::fs::read_dir("/proc/self/task").unwrap();
     let stats = threads.filter_map(|thread| std::fs::read_to_string(thread.unwrap().path().join("stat")).ok());
     let ticks = stats.filter_map(|stat| {
         let (name, after) = stat.rsplit_once(')').unwrap();
         let fields: Vec<&str> = after.split_whitespace().collect();
-        // Fields 14 and 15 of the file: ticks of 10 ms in user and in system mode.
+        // Fields 14 and 15 of the file are the user and system time, in ticks of 10 ms.
         let ticks = fields[11].parse::<u64>().unwrap() + fields[12].parse::<u64>().unwrap();
         name.ends_with(MEASURED).then_some(ticks)
     });
     Duration::from_millis(10) * u32::try_from(ticks.sum::<u64>()).unwrap()
 }
 
-/// Runs nodes on threads of that name.
+/// Runs `nodes` on threads named `MEASURED`.
 fn on_measured_threads(nodes: impl Future<Output = ()>) {
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     runtime.worker_threads(2).thread_name(MEASURED).enable_all();
@@ -132,7 +133,7 @@ async fn measure(keys: usize, differing: usize, value_bytes: usize, limit: Durat
          the wire for {} that differed: {ratio:.2}",
         divergence.bytes
     );
-    // What was on its way when the last object arrived.
+    // Let the traffic finish that was in flight when the last object arrived.
     tokio::time::sleep(Duration::from_secs(3)).await;
     let (wire, used) = (cluster.wire.load(Ordering::Relaxed), cpu());
     tokio::time::sleep(IDLE).await;
@@ -146,21 +147,21 @@ async fn measure(keys: usize, differing: usize, value_bytes: usize, limit: Durat
     cluster.stop().await;
     assert!(ratio < 2.0, "{ratio}");
     assert!(idle_bytes < 2000.0, "{idle_bytes}");
-    // It takes about a hundredth of a core, and a loop that never rests takes a whole one.
+    // An idle node uses about 1% of a core, and a busy loop would use all of it.
     assert!(idle_cpu < 0.1, "{idle_cpu}");
 }
 
 #[test]
-fn replicas_that_differ_become_equal() {
+fn divergent_replicas_converge() {
     on_measured_threads(measure(20_000, 1_000, 1_000, Duration::from_secs(60)));
 }
 
-/// All keys share a hash tag, so that they are in four leaves, which are then cut.
+/// All keys share a hash tag, so they are in four leaves, which anti-entropy must then split.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_crowded_leaf_is_cut() {
+async fn crowded_leaf_is_split() {
     let mut cluster = Cluster::new(NODES, 16);
     let tagged = |number: usize| Bytes::from(format!("{{tag}}{number}"));
-    // One time for all nodes: a dot has one value.
+    // Use the same timestamp on all nodes, because a dot must have only one value.
     let now = wall_ms();
     let object = |number: usize| written(&Object::default(), 1, now, &[number as u8; 100]).encode();
     let mut divergence = Divergence { wanted: BTreeMap::new(), bytes: 0 };
@@ -184,9 +185,9 @@ async fn a_crowded_leaf_is_cut() {
     cluster.stop().await;
 }
 
-/// A node whose disk was lost comes back empty under the same ring: everything is brought back.
+/// A node that has lost its disk restarts empty with the same ring, and anti-entropy restores all its data.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_without_anything_gets_everything() {
+async fn empty_node_is_repaired_completely() {
     let mut cluster = Cluster::new(NODES, 64);
     let object = |number: usize| written(&Object::default(), 1, wall_ms(), &[number as u8; 500]).encode();
     let items: BTreeMap<Bytes, Bytes> = (0..20_000).map(|number| (key(number), object(number))).collect();
@@ -207,12 +208,12 @@ fn a_million_keys() {
     on_measured_threads(measure(1_000_000, 10_000, 100, Duration::from_secs(120)));
 }
 
-/// Holders that were found equal leave each other alone. The one that changes tells the other.
+/// Replicas that were found equal stop comparing. The one that changes must notify the other.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_one_of_two_equal_holders_is_given_is_missed_by_the_other() {
+async fn write_to_one_of_two_converged_replicas_is_repaired_on_the_other() {
     let mut cluster = Cluster::new(NODES, 16);
     let repair_pause = Duration::from_millis(200);
-    // The second is away, so that a member can speak in its name.
+    // Node 1 stays down, so that the test can impersonate it.
     for node in [0, 2] {
         cluster.start(node, Limits { disk_reserve_bytes: 0, repair_pause, ..Limits::default() }).await;
     }

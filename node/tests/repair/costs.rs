@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// Nodes that are connected, and whose replicas have found each other equal.
+/// Starts a ring, and waits until its nodes are connected and anti-entropy has found their replicas equal.
 async fn connected(nodes: usize, partitions: u32) -> VirtualRing {
     let mut ring = VirtualRing::with(nodes, partitions);
     ring.limits.repair_pause = Limits::default().repair_pause;
@@ -17,7 +17,7 @@ async fn connected(nodes: usize, partitions: u32) -> VirtualRing {
     ring
 }
 
-/// What nodes have said to each other.
+/// Traffic between the nodes.
 #[derive(Clone, Copy)]
 struct Traffic {
     messages: u64,
@@ -31,7 +31,7 @@ impl Traffic {
         Self { messages, bytes }
     }
 
-    /// From then until now.
+    /// Returns the traffic since `before`.
     fn since(before: Self, cluster: &VirtualRing) -> Self {
         let now = Self::of(cluster);
         Self { messages: now.messages - before.messages, bytes: now.bytes - before.bytes }
@@ -79,14 +79,15 @@ async fn a_new_ring_is_sent_to_each_node_once() {
     assert_eq!(copies, NODES - 1);
 }
 
-/// Otherwise each owner would ask all members about its one or two keys.
+/// Otherwise each owner would query all members about its one or two keys.
 #[tokio::test(start_paused = true)]
-async fn keys_that_several_nodes_own_are_forgotten_together() {
+async fn tombstones_of_several_owners_are_collected_together() {
     let mut cluster = connected(6, 16).await;
     let Traffic { messages, .. } = delete_keys(&cluster, 30).await;
     cluster.stop().await;
     println!("{messages} messages");
-    // One collection takes about 220, and so would that of each owner. The rest is the deletion, and anti-entropy.
+    // One round of garbage collection takes about 220 messages, and each owner's own round would take as many. The rest are the
+    // deletion and anti-entropy.
     assert!(messages < 1000, "{messages}");
 }
 
@@ -141,10 +142,11 @@ async fn a_transaction_on_an_idle_slot_of_a_busy_leader_takes_one_round_trip() {
     cluster.stop().await;
 }
 
-/// In both rings a node has about as many neighbours. What it sends in the larger one beyond that grows with the ring.
+/// A node has about the same number of neighbours in both rings, so any additional traffic in the larger one grows with the
+/// ring's size.
 #[tokio::test(start_paused = true)]
 #[ignore = "prints figures, and asserts nothing"]
-async fn what_each_node_says_in_rings_of_6_and_24() {
+async fn traffic_per_node_in_rings_of_6_and_24() {
     const IDLE: Duration = Duration::from_secs(16);
     println!("for each node, messages and KiB: idle for {IDLE:?}, 100 deletions, a new ring");
     for (nodes, partitions) in [(6, 16), (24, 32)] {

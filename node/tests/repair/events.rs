@@ -1,4 +1,4 @@
-//! Events of keys: clients hear at one node what is done at another.
+//! Keyspace events: subscribers on one node receive the events of commands on another.
 
 use super::cluster::{Cluster, until};
 use crate::front::memory::patient;
@@ -15,7 +15,7 @@ async fn send(client: &mut MultiplexedConnection, line: &str) {
     redis::cmd(words[0]).arg(&words[1..]).exec_async(client).await.unwrap();
 }
 
-/// Events with their keys, up to this one.
+/// Returns the events, each with its key, up to and including `last`.
 async fn heard_until(listener: &mut PubSub, last: &str) -> Vec<String> {
     let (mut messages, mut heard) = (listener.on_message(), Vec::new());
     while heard.last().is_none_or(|event| event != last) {
@@ -28,14 +28,14 @@ async fn heard_until(listener: &mut PubSub, last: &str) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn clients_hear_at_one_node_what_is_done_at_another() {
+async fn subscribers_receive_events_of_commands_on_other_nodes() {
     let mut cluster = Cluster::new(NODES, 64);
     let limits = Limits { disk_reserve_bytes: 0, collect_pause: Duration::from_millis(200), ..Limits::default() };
     for node in 0..NODES {
         cluster.start(node, limits.clone()).await;
     }
     let open = |node| redis::Client::open(format!("redis://{}", cluster.client_address(node))).unwrap();
-    // Each node reaches all others then.
+    // `DBSIZE` succeeds once a node can reach all others.
     for node in 0..NODES {
         let mut client = patient(&open(node)).await;
         until("the ring serves", PATIENCE, async || redis::cmd("DBSIZE").exec_async(&mut client).await.is_ok())
@@ -45,14 +45,14 @@ async fn clients_hear_at_one_node_what_is_done_at_another() {
     let mut listener = open(0).get_async_pubsub().await.unwrap();
     listener.psubscribe("__keyevent@*").await.unwrap();
 
-    // That keys are gone needs no setting, and is told once.
+    // Events for deleted and expired keys need no configuration, and are published once.
     for line in ["SET {1}deleted 1", "DEL {1}deleted", "DEL {1}deleted", "SET {1}expires 1 PX 50"] {
         send(&mut client, line).await;
     }
     assert_eq!(heard_until(&mut listener, "expired {1}expires").await, ["del {1}deleted", "expired {1}expires"]);
 
     send(&mut patient(&open(2)).await, "CONFIG SET notify-keyspace-events KEA").await;
-    // The first three keys are of other hash slots.
+    // `RENAME` and `LMOVE` move data between hash slots here.
     for line in ["SET a 1", "RENAME a b", "RPUSH l 1", "LMOVE l m LEFT RIGHT", "INCR n"] {
         send(&mut client, line).await;
     }

@@ -1,4 +1,4 @@
-//! Commands that depend on what is there, sent to all nodes at once: their answers are those of one Redis.
+//! Read-modify-write commands that are sent to all nodes concurrently get the same replies as from a single Redis.
 
 use super::cluster::{Cluster, until};
 use annulus_node::config::Limits;
@@ -17,7 +17,7 @@ impl Client {
         Self(BufReader::new(TcpStream::connect(cluster.client_address(node)).await.unwrap()))
     }
 
-    /// The first line of a reply.
+    /// Sends a command, and returns the first line of its reply.
     async fn ask(&mut self, command: &str) -> String {
         self.0.get_mut().write_all(format!("{command}\r\n").as_bytes()).await.unwrap();
         let mut line = String::new();
@@ -30,7 +30,7 @@ async fn started() -> Cluster {
     started_with(Limits { disk_reserve_bytes: 0, ..Limits::default() }).await
 }
 
-/// Three nodes that serve, n = 3, r = w = 2.
+/// Starts three nodes with n = 3 and r = w = 2, and waits until they serve.
 pub async fn started_with(limits: Limits) -> Cluster {
     started_at_level(limits, LEVEL_NEWEST).await
 }
@@ -52,7 +52,7 @@ pub async fn started_at_level(limits: Limits, level: u32) -> Cluster {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_number_is_given_twice_and_one_client_is_told_that_a_member_is_new() {
+async fn concurrent_incr_and_sadd_are_linearizable() {
     let mut cluster = started().await;
     let mut counting = Vec::new();
     for number in 0..9 {

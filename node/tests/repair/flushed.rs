@@ -1,4 +1,4 @@
-//! Databases that one node is asked to flush, as all nodes show them.
+//! The effect on all nodes of a flush that is sent to one node.
 
 use super::cluster::{Cluster, until};
 use super::exact::started_with;
@@ -27,7 +27,7 @@ async fn connect(cluster: &Cluster, node: usize, database: u8) -> MultiplexedCon
     patient(&client).await
 }
 
-/// Keys of several kinds, one of them in many pages.
+/// Writes keys of several types, including a list of many pages.
 async fn fill(client: &mut MultiplexedConnection) {
     let mut writes = pipe();
     for number in 0..KEYS {
@@ -37,7 +37,7 @@ async fn fill(client: &mut MultiplexedConnection) {
     writes.exec_async(client).await.unwrap();
 }
 
-/// What a node says of a database: how many keys there are, and which.
+/// Returns a node's `DBSIZE` and its keys, and checks that `KEYS` and `SCAN` agree.
 async fn keys(client: &mut MultiplexedConnection) -> (usize, Vec<String>) {
     let mut keys: Vec<String> = ask(client, "KEYS *").await;
     let (mut scanned, mut cursor) = (Vec::new(), String::from("0"));
@@ -62,14 +62,14 @@ async fn assert_empty(client: &mut MultiplexedConnection) {
     assert_eq!(keys(client).await, (0, Vec::new()));
 }
 
-/// How many objects a node has on its disk.
+/// Returns the number of objects on a node's disk.
 fn stored(cluster: &Cluster, node: usize) -> usize {
     let range = ScanRange::tokens(0, u64::MAX);
     cluster.engines[node].scan(Space::Data, &range, usize::MAX, usize::MAX).unwrap().items.len()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_flushed_database_is_empty_at_all_nodes_and_takes_new_keys() {
+async fn flushed_database_is_empty_on_all_nodes_and_accepts_new_keys() {
     let mut cluster = started_with(limits()).await;
     let mut nodes = Vec::new();
     for node in 0..NODES {
@@ -85,7 +85,7 @@ async fn a_flushed_database_is_empty_at_all_nodes_and_takes_new_keys() {
         assert_empty(node).await;
     }
     assert_eq!(keys(&mut elsewhere).await, (1, vec![String::from("stays")]));
-    // What comes next begins anew, whether a transaction writes it or not.
+    // Later writes start from empty keys, whether they are transactions or plain writes.
     assert_eq!(ask::<usize>(&mut nodes[0], "DEL key:2").await, 0);
     let mut writes: Pipeline = pipe();
     writes.incr("count", 1).rpush("list", "x").hset("hash", "other", "y").set("key:1", "new").ignore();
@@ -105,9 +105,9 @@ async fn a_flushed_database_is_empty_at_all_nodes_and_takes_new_keys() {
     cluster.stop().await;
 }
 
-/// Clients count on while nodes are told of a flush, one after the other.
+/// Clients keep incrementing while the flush reaches one node after another.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nothing_counts_on_from_before_a_flush() {
+async fn no_increment_builds_on_a_value_from_before_a_flush() {
     const BEFORE: usize = 1_000_000_000;
     let mut cluster = started_with(limits()).await;
     let (mut first, stop) = (connect(&cluster, 0, 0).await, CancellationToken::new());
@@ -120,7 +120,7 @@ async fn nothing_counts_on_from_before_a_flush() {
             }
         }));
     }
-    // From then on, SET takes its turn among the increments.
+    // Once a transaction has written the key, `SET` is ordered with the increments.
     until("it is counted", PATIENCE, async || cluster.stored(0, b"count").is_some()).await;
     for round in 0..50 {
         let () = ask(&mut first, &format!("SET count {BEFORE}")).await;
@@ -137,7 +137,7 @@ async fn nothing_counts_on_from_before_a_flush() {
     cluster.stop().await;
 }
 
-/// A command over two hash slots reads at one time, and writes at another.
+/// A command across two hash slots reads and writes at different times.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nothing_is_copied_from_before_a_flush() {
     let mut cluster = started_with(limits()).await;
@@ -154,9 +154,9 @@ async fn nothing_is_copied_from_before_a_flush() {
     cluster.stop().await;
 }
 
-/// Nothing is removed from the disks while nodes cannot reach each other.
+/// Garbage collection removes nothing while nodes cannot reach each other.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_was_not_told_of_a_flush_hears_of_it_before_it_answers() {
+async fn node_that_missed_a_flush_learns_of_it_before_replying() {
     let mut cluster = started_with(limits()).await;
     let (mut first, mut last) = (connect(&cluster, 0, 0).await, connect(&cluster, 2, 0).await);
     fill(&mut first).await;
@@ -165,7 +165,7 @@ async fn a_node_that_was_not_told_of_a_flush_hears_of_it_before_it_answers() {
     assert_eq!(ask::<Option<String>>(&mut last, "GET key:1").await, None);
     assert_eq!(ask::<usize>(&mut last, "INCR count").await, 1);
     assert_eq!(ask::<usize>(&mut first, "INCR count").await, 2);
-    // It remembers that, and tells others.
+    // The node persists the flush, and passes it on to others.
     cluster.stop().await;
     *cluster.apart.lock().unwrap() = None;
     for node in [2, 1] {
@@ -178,7 +178,7 @@ async fn a_node_that_was_not_told_of_a_flush_hears_of_it_before_it_answers() {
     cluster.stop().await;
 }
 
-/// A ring with keys in databases 0 and 5.
+/// Starts a ring with keys in databases 0 and 5.
 async fn filled(nodes: usize) -> VirtualRing {
     let mut ring = VirtualRing::with(nodes, 16);
     ring.start().await;
@@ -193,7 +193,7 @@ async fn filled(nodes: usize) -> VirtualRing {
     ring
 }
 
-/// The request reaches the node before anything from its peers does.
+/// The request reaches the node before any message from its peers.
 #[tokio::test(start_paused = true)]
 async fn a_node_that_missed_a_flush_neither_counts_nor_lists_flushed_keys() {
     let empty_scan = Value::Array(vec![Value::BulkString(b"0".into()), Value::Array(Vec::new())]);
@@ -235,7 +235,7 @@ async fn dbsize_waits_for_a_hung_peer_only_once() {
     }
 }
 
-/// They cannot be removed while a node is down.
+/// Flushed keys cannot be garbage-collected while a node is down.
 #[tokio::test(start_paused = true)]
 async fn info_does_not_count_flushed_keys() {
     let mut ring = filled(3).await;
@@ -259,7 +259,7 @@ async fn info_does_not_count_flushed_keys() {
 
 #[tokio::test(start_paused = true)]
 async fn flushing_one_database_does_not_delay_scripts_on_another() {
-    // After a pause the leader reads each undeclared key from a quorum, so the script takes longer than a flush.
+    // After an idle period, the leader reads each undeclared key from a quorum, so the script takes longer than a flush.
     const SCRIPT: &str = "for i = 1, 8 do redis.call('INCR', KEYS[1] .. redis.call('INCR', KEYS[1] .. i)) end";
     let mut ring = filled(3).await;
     ring.network.latency_ms.store(5, Relaxed);
@@ -284,7 +284,7 @@ async fn flushing_one_database_does_not_delay_scripts_on_another() {
     let took = run_scripts().await;
     assert!(!flushing.is_finished());
     flushing.abort();
-    // Both share the pipes and the disks.
+    // Allow some slowdown, because both share the connections and the disks.
     assert!(took < undisturbed * 3 / 2, "{took:?} instead of {undisturbed:?}");
     ring.stop().await;
 }

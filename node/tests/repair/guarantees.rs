@@ -1,5 +1,5 @@
-//! Histories that once broke linearizability, on five nodes with default settings. Messages are held back on single links, so that each
-//! history is exact.
+//! Regression tests for linearizability, on five nodes with default settings. Messages are held back on individual links, so that
+//! each history is deterministic.
 
 use super::cluster::written;
 use super::virtual_time::{VirtualRing, ask, command};
@@ -16,7 +16,7 @@ use tokio::time::sleep;
 /// A running ring, and the roles of its nodes for keys with the hash tag `{k}`.
 struct Story {
     ring: VirtualRing,
-    /// In the order of the preference list: the first leads transactions and holds the read lease.
+    /// The replicas, in preference list order. The first leads transactions and holds the read lease.
     replicas: [usize; 3],
     fallbacks: [usize; 2],
 }
@@ -32,12 +32,12 @@ impl Story {
         Self { ring, replicas, fallbacks: fallbacks.try_into().unwrap() }
     }
 
-    /// The reply to a command, as text.
+    /// Sends a command to a node, and returns the reply as text.
     async fn at(&self, node: usize, line: &str) -> String {
         text(ask(&mut self.ring.client(node).await, line).await)
     }
 
-    /// Sends a command, and lets it get as far as it can for a moment.
+    /// Sends a command, and lets it run for 20 ms without waiting for the reply.
     async fn in_flight(&self, node: usize, line: &str) -> JoinHandle<RedisResult<String>> {
         let (mut client, command) = (self.ring.client(node).await, command(line));
         let reply = tokio::spawn(async move { command.query_async(&mut client).await.map(text) });
@@ -45,12 +45,12 @@ impl Story {
         reply
     }
 
-    /// Holds back messages on exactly these links, each from one node to another.
+    /// Holds back messages on exactly these links, each given as sender and receiver.
     fn cut(&self, links: &[[usize; 2]]) {
         self.ring.network.cut.send_replace(links.to_vec());
     }
 
-    /// Reads at the first replica until it has a lease.
+    /// Reads on the first replica until it has a lease.
     async fn take_lease(&self) {
         for _ in 0..4 {
             self.at(self.replicas[0], "GET k").await;
@@ -77,7 +77,7 @@ async fn wait(ms: u64) {
     sleep(Duration::from_millis(ms)).await;
 }
 
-/// Both directions of the links between two groups of nodes.
+/// Returns both directions of all links between two groups of nodes.
 fn between(these: &[usize], those: &[usize]) -> Vec<[usize; 2]> {
     these.iter().flat_map(|&this| those.iter().flat_map(move |&that| [[this, that], [that, this]])).collect()
 }
@@ -93,8 +93,8 @@ async fn a_read_waits_for_replicas_with_an_undecided_transaction() {
     assert_eq!(story.at(x, "GET k").await, "1001");
 }
 
-/// Isolates a node, which misses a write and gives up its peers. It then reaches the last fallback half a second before any other node.
-/// Returns the reply to a command that it is sent in between.
+/// Isolates a node, which misses a write and marks its peers as down. It then reaches the last fallback half a second before any
+/// other node. Returns the reply to a command that it receives in between.
 async fn reconnect_to_fallback_first(story: &Story, node: usize, line: &str) -> String {
     let ([a, b, c], [x, _]) = (story.replicas, story.fallbacks);
     story.at(a, "SET k old").await;
@@ -148,7 +148,7 @@ async fn fallbacks_stand_in_for_two_replicas_that_are_down() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_repeated_set_does_not_undo_an_increment() {
+async fn a_retried_set_does_not_undo_an_increment() {
     for first in ["SET k 5", "INCR k"] {
         let story = Story::begin().await;
         let ([a, b, _], [x, _]) = (story.replicas, story.fallbacks);
@@ -163,7 +163,7 @@ async fn a_repeated_set_does_not_undo_an_increment() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_repeated_delete_does_not_release_the_next_lock() {
+async fn a_retried_delete_does_not_release_the_next_lock() {
     let story = Story::begin().await;
     let [leader, b, c] = story.replicas;
     assert_eq!(story.at(b, "SET k first NX").await, "OK");
@@ -180,7 +180,7 @@ async fn a_repeated_delete_does_not_release_the_next_lock() {
 #[tokio::test(start_paused = true)]
 async fn a_set_that_arrives_late_does_not_undo_later_writes() {
     for (later, left) in [("SET k later", "later"), ("INCR k", "101"), ("PEXPIRE k 1", "nil"), ("DEL k", "nil")] {
-        // Until after the tombstone has been removed, too.
+        // With 60 seconds, it arrives after the tombstone has been collected.
         for late_ms in [0, 60_000] {
             let story = Story::begin().await;
             let ([a, b, _], [x, _]) = (story.replicas, story.fallbacks);
@@ -196,7 +196,7 @@ async fn a_set_that_arrives_late_does_not_undo_later_writes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_set_in_flight_takes_effect_once_after_another_was_repeated() {
+async fn a_set_in_flight_takes_effect_once_after_another_was_retried() {
     let story = Story::begin().await;
     let ([a, b, c], [x, _]) = (story.replicas, story.fallbacks);
     story.cut(&[[a, x]]);
@@ -245,7 +245,7 @@ async fn racing_commands_on_one_slot_win_or_lose_on_all_keys() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lease_does_not_show_a_write_that_no_other_replica_has() {
+async fn a_lease_read_does_not_return_a_write_that_no_other_replica_has() {
     let story = Story::begin().await;
     let [a, b, _] = story.replicas;
     story.at(a, "SET k old").await;
@@ -259,7 +259,7 @@ async fn a_lease_does_not_show_a_write_that_no_other_replica_has() {
 
 #[tokio::test(start_paused = true)]
 async fn a_value_that_was_read_once_is_read_at_the_lease_holder_too() {
-    // The first read meets the new value at one replica, or at all but the lease holder.
+    // The first read finds the new value on one replica, or on all except the lease holder.
     for is_holder_asked in [true, false] {
         let story = Story::begin().await;
         let ([a, b, c], [x, y]) = (story.replicas, story.fallbacks);
@@ -275,7 +275,7 @@ async fn a_value_that_was_read_once_is_read_at_the_lease_holder_too() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_later_write_wins_whatever_the_clock_of_its_node_shows() {
+async fn a_later_write_wins_regardless_of_clock_skew() {
     for skew_ms in [-3_600_000, -3000, -5, 3_600_000] {
         let story = Story::begin().await;
         let ([a, _, _], [x, _]) = (story.replicas, story.fallbacks);
@@ -292,7 +292,7 @@ async fn a_later_write_wins_whatever_the_clock_of_its_node_shows() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_repeated_write_from_a_slow_clock_is_not_acknowledged_in_vain() {
+async fn a_retried_write_from_a_slow_clock_is_not_lost_if_acknowledged() {
     let story = Story::begin().await;
     let ([a, b, _], [x, _]) = (story.replicas, story.fallbacks);
     *story.ring.stopped_clock.lock().unwrap() = Some((x, story.ring.now_ms()));

@@ -1,4 +1,4 @@
-//! Hints for a node that is away wait for it without a look at each of them again and again, and arrive when it is back.
+//! Hints for a node that is down are not rescanned constantly, and are delivered when it returns.
 
 use super::cluster::{Cluster, incarnation, until, wall_ms, written};
 use annulus_node::config::Limits;
@@ -16,7 +16,7 @@ fn key(number: u32) -> Bytes {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn hints_wait_for_who_is_away_at_little_cost_and_arrive_when_it_is_back() {
+async fn hints_are_rarely_rescanned_and_are_delivered_when_the_node_returns() {
     let mut cluster = Cluster::new(2, 16);
     let hint = |number: u32| Change::Put {
         space: Space::Hints,
@@ -26,7 +26,7 @@ async fn hints_wait_for_who_is_away_at_little_cost_and_arrive_when_it_is_back() 
     cluster.engines[0].commit(&(0..HINTS).map(hint).collect::<Vec<_>>()).unwrap();
     let limits = || Limits { disk_reserve_bytes: 0, hint_pause: PAUSE, ..Limits::default() };
     cluster.start(0, limits()).await;
-    // The pause would have let it go over them a hundred times.
+    // Long enough for a hundred delivery rounds.
     tokio::time::sleep(PAUSE * 100).await;
     let read = cluster.engines[0].scanned(Space::Hints).items;
     assert!(read >= 2 * u64::from(HINTS), "it counts them, and has a look at what is oldest: {read}");

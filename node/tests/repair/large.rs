@@ -1,4 +1,4 @@
-//! Collections of many pages: all nodes serve them, and nothing is left of those that are gone.
+//! Collections of many pages: all nodes serve them, and the pages of deleted ones are removed.
 
 use super::cluster::{Cluster, until};
 use super::exact::started_with;
@@ -33,14 +33,14 @@ fn elements(count: usize) -> Vec<String> {
     (0..count).map(|number| format!("element-{number}")).collect()
 }
 
-/// Waits until nodes have more than so many pages on their disks: a change is answered once it is decided, and holders carry
-/// it out after that.
+/// Waits until the nodes have more than `least` pages on disk. A write is acknowledged when it is decided, and replicas apply it
+/// afterwards.
 async fn pages_above(cluster: &Cluster, least: usize) -> usize {
     until("pages are written", PATIENCE, async || pages(cluster) > least).await;
     pages(cluster)
 }
 
-/// How many pages nodes have on their disks.
+/// Returns the total number of pages on the nodes' disks.
 fn pages(cluster: &Cluster) -> usize {
     let of_node = |node: usize| {
         let (mut range, mut pages) = (ScanRange::tokens(0, u64::MAX), 0);
@@ -58,7 +58,7 @@ fn pages(cluster: &Cluster) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_element_of_a_long_queue_is_taken_once() {
+async fn each_element_of_a_long_queue_is_popped_once() {
     const LENGTH: usize = 20_000;
     let mut cluster = started().await;
     let mut first = client(&cluster, 0).await;
@@ -94,7 +94,7 @@ async fn each_element_of_a_long_queue_is_taken_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nothing_is_left_of_collections_that_are_gone() {
+async fn pages_of_removed_collections_are_deleted() {
     let mut cluster = started().await;
     let mut client = client(&cluster, 1).await;
     let elements = elements(10_000);
@@ -120,8 +120,8 @@ async fn nothing_is_left_of_collections_that_are_gone() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn fields_that_have_expired_leave_the_disks_and_the_others_stay() {
-    // One that is left keeps its page.
+async fn expired_fields_are_removed_from_disk_and_others_remain() {
+    // Few fields remain, because each one retains its page.
     const LEFT: usize = 3;
     let mut cluster = started().await;
     let mut client = client(&cluster, 1).await;
@@ -139,7 +139,7 @@ async fn fields_that_have_expired_leave_the_disks_and_the_others_stay() {
     }
     cluster.ahead_ms.store(2_000_000, Ordering::Relaxed);
     for round in 0.. {
-        // At once for everybody, whatever has been removed.
+        // Expired fields disappear immediately for clients, whether or not their pages have been removed.
         let left: usize = client.hlen("hash").await.unwrap();
         assert_eq!(left, LEFT + round.min(1));
         client.hset::<_, _, _, ()>("hash", "new", "value").await.unwrap();
@@ -155,7 +155,7 @@ async fn fields_that_have_expired_leave_the_disks_and_the_others_stay() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_ring_that_is_raised_to_the_third_level_keeps_its_data() {
+async fn raising_a_ring_to_data_level_3_preserves_its_data() {
     let mut cluster = Cluster::new(NODES, 16);
     let level = |ring: &Ring, level| Ring { level, epoch: ring.epoch + 1, ..ring.clone() };
     cluster.view = RingView::new(level(cluster.view.ring(), LEVEL_EXPIRING_FIELDS - 1)).unwrap();

@@ -12,7 +12,7 @@ use tokio::time::sleep;
 const MIB: usize = 1 << 20;
 const CLIENTS: usize = 60;
 
-/// Four nodes, and two keys of one hash slot of which the first node has no replica: one of 1 MiB and a small one.
+/// Starts four nodes. Returns two keys of a hash slot that the first node does not store: one of 1 MiB, and a small one.
 async fn started() -> (VirtualRing, String, String) {
     let mut ring = VirtualRing::with(4, 16);
     let is_elsewhere = |tag: &String| {
@@ -24,13 +24,13 @@ async fn started() -> (VirtualRing, String, String) {
     ring.plant([&large], &written(&Object::default(), 1, START_MS, &vec![b'x'; MIB]));
     ring.plant([&small], &written(&Object::default(), 1, START_MS, b"small"));
     ring.start().await;
-    // Each link carries 64 KiB a millisecond.
+    // Each link carries 64 KiB per millisecond.
     ring.network.latency_ms.store(1, Relaxed);
     (ring, large, small)
 }
 
 #[tokio::test(start_paused = true)]
-async fn small_requests_pass_a_burst_of_large_reads() {
+async fn small_requests_overtake_a_burst_of_large_reads() {
     let (mut ring, large, small) = started().await;
     let mut other = ring.client(0).await;
     assert_eq!(ask::<String>(&mut other, &format!("GET {small}")).await, "small");

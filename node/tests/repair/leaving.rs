@@ -1,5 +1,5 @@
-//! A node on its way out: what it alone has it hands over, it gives up its data directory instead of emptying it, and takes
-//! that back if it is wanted again.
+//! A leaving node hands over the data that only it has, and retires its data directory instead of emptying it. It cancels the
+//! retirement if it is needed again.
 
 use super::cluster::{Cluster, until, wall_ms, written};
 use annulus_node::config::Limits;
@@ -15,7 +15,7 @@ use std::time::Duration;
 const LEAVER: usize = 3;
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// The ring of all four, and the same with lists of three that the last of them is in none of.
+/// Given a ring of four nodes, returns the next ring, whose preference lists of three exclude the last node.
 fn without(ring: &Ring) -> Ring {
     let leaver = MemberIndex(LEAVER as u16);
     let mut next = ring.clone();
@@ -42,14 +42,14 @@ async fn install(cluster: &Cluster, ring: &Ring) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_leaves_hands_over_what_it_has_and_gives_up_the_rest_unless_it_is_wanted_again() {
+async fn leaving_node_hands_over_its_data_and_retires_unless_it_is_needed_again() {
     let mut cluster = Cluster::new(LEAVER + 1, 16);
     let everyone = cluster.view.ring().clone();
     let leaving = without(&everyone);
     cluster.view = RingView::new(leaving.clone()).unwrap();
     let object = |number: u32| written(&Object::default(), 1, wall_ms() - 1000, &number.to_be_bytes()).encode();
     let key = |number: u32| Bytes::from(format!("key {number}"));
-    // What everyone has, and what nobody has but the one that leaves.
+    // All nodes have most keys, but only the leaving node has the first 20.
     for node in 0..=LEAVER {
         let first = if node == LEAVER { 0 } else { 20 };
         cluster.plant(node, (first..400).map(|number| (key(number), object(number))));
@@ -69,7 +69,7 @@ async fn who_leaves_hands_over_what_it_has_and_gives_up_the_rest_unless_it_is_wa
         assert!(cluster.stored(LEAVER, &key(number)).is_some(), "and nothing had to be dropped for that");
     }
 
-    // Wanted again: in the commit that makes it a holder what it has counts again.
+    // The node is needed again. The commit that makes it a replica also makes its data valid again.
     let mut back = everyone.clone();
     back.epoch = leaving.epoch + 1;
     back.partitions.iter_mut().for_each(|placement| placement.epoch = back.epoch);
@@ -81,14 +81,14 @@ async fn who_leaves_hands_over_what_it_has_and_gives_up_the_rest_unless_it_is_wa
     cluster.stop().await;
 }
 
-/// What a holder has confirmed that is lost before the node goes.
+/// A replica confirms the handover, but is lost before the node has left.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_leaves_stays_while_it_has_the_last_copy() {
+async fn leaving_node_stays_while_it_has_the_last_copy() {
     let mut cluster = Cluster::with_replicas(1, LEAVER + 1, 16);
     let mut ring = cluster.view.ring().clone();
     ring.epoch += 1;
     ring.members[LEAVER].state = MemberState::Leaving;
-    // One holder is there, and the other comes later.
+    // One replica is running, and the other starts later.
     for (placement, holder) in ring.partitions.iter_mut().zip([0, 1].into_iter().cycle()) {
         (placement.preference, placement.epoch) = (vec![MemberIndex(holder)], ring.epoch);
     }
@@ -108,7 +108,7 @@ async fn who_leaves_stays_while_it_has_the_last_copy() {
         cluster.start(node, limits.clone()).await;
     }
     until("the first holder has its part", PATIENCE, async || has(&cluster, 0)).await;
-    // It says so a moment later.
+    // Its confirmation follows a moment later.
     tokio::time::sleep(Duration::from_secs(1)).await;
     (ring.epoch, ring.members[0].gone) = (ring.epoch + 1, true);
     cluster.view = RingView::new(ring.clone()).unwrap();
@@ -116,17 +116,17 @@ async fn who_leaves_stays_while_it_has_the_last_copy() {
     cluster.control(LEAVER).await.install_ring(request).await.unwrap();
     cluster.start(1, limits).await;
     until("the other holder has its part", PATIENCE, async || has(&cluster, 1)).await;
-    // It would go at once.
+    // Long enough for the node to retire if it were going to.
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert!(status(&cluster, LEAVER).await.leftover_partitions > 0);
     assert!(!is_retired(cluster.engines[LEAVER].as_ref()).unwrap());
     cluster.stop().await;
 }
 
-/// What is written while it waits for its turn makes a node's leftovers differ, key by key, from what the holders have.
-/// To ask each of them about each key would take far more than the keys themselves.
+/// Writes during the handover make every leftover key of the node differ from the replicas' copies. Querying each replica about
+/// each key would transfer far more than the keys themselves.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_overwritten_meanwhile_is_not_asked_about_key_by_key() {
+async fn overwritten_leftovers_are_not_compared_key_by_key() {
     const KEYS: u32 = 2000;
     let mut cluster = Cluster::new(LEAVER + 1, 16);
     cluster.view = RingView::new(without(cluster.view.ring())).unwrap();
@@ -150,7 +150,7 @@ async fn what_was_overwritten_meanwhile_is_not_asked_about_key_by_key() {
     let before = wire();
     cluster.start(LEAVER, limits).await;
     until("it may go", PATIENCE, async || status(&cluster, LEAVER).await.leftover_partitions == 0).await;
-    // Most of it are sums: the keys are few, and each is in a leaf of its own.
+    // Most of the traffic is checksums, because there are few keys and each is in its own leaf.
     let for_each = (wire() - before) / LEAVER as u64 / u64::from(KEYS);
     println!("{for_each} bytes on the wire for each key and holder");
     assert!(for_each < 350, "{for_each} bytes on the wire for each key and holder");

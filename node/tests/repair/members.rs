@@ -1,4 +1,4 @@
-//! Who is let in at the peer port, and who may do what there.
+//! Authentication and authorization on the peer port.
 
 use super::cluster::{CLUSTER, Cluster, Keys, incarnation, until};
 use super::sender::Sender;
@@ -26,7 +26,7 @@ use tonic::transport::Channel;
 
 const PATIENCE: Duration = Duration::from_secs(15);
 
-/// Nodes with credentials, and their ring.
+/// Starts nodes with TLS credentials and a signed ring.
 async fn secured(nodes: usize, redis: RedisSettings) -> Cluster {
     let mut cluster = Cluster::new(nodes, 16);
     cluster.keys = Some(Keys::new());
@@ -40,7 +40,7 @@ fn keys(cluster: &Cluster) -> &Keys {
     cluster.keys.as_ref().unwrap()
 }
 
-/// Opens connections with credentials that are valid at that time.
+/// Returns a connector with credentials that are valid at `time`.
 fn connector(cluster: &str, bundle: &Bundle, time: UnixTime) -> Connector {
     let client = Arc::new(Identity::new(cluster, bundle, time).unwrap().member_client().unwrap());
     tls::connector(move || client.clone(), net::tcp_connector())
@@ -55,7 +55,7 @@ async fn as_role(cluster: &Cluster, role: Role) -> Channel {
     channel(cluster, &connector).await.unwrap()
 }
 
-/// Whether the first node tells how it is over connections like these.
+/// Returns whether the first node answers a status request through `connector`.
 async fn lets_in(cluster: &Cluster, connector: &Connector) -> bool {
     let Ok(channel) = channel(cluster, connector).await else { return false };
     ControlClient::new(channel).status(StatusRequest {}).await.is_ok()
@@ -66,14 +66,14 @@ fn next(ring: &Ring) -> Ring {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_certificates_of_this_cluster_are_let_in() {
+async fn only_certificates_of_this_cluster_are_accepted() {
     let mut cluster = secured(1, RedisSettings::default()).await;
     let (now, own) = (UnixTime::now(), keys(&cluster));
     assert!(lets_in(&cluster, &connector(CLUSTER, &own.issue(Role::Node), now)).await);
     assert!(lets_in(&cluster, &connector(CLUSTER, &own.issue(Role::Operator), now)).await);
 
     assert!(!lets_in(&cluster, &net::tcp_connector()).await, "unencrypted");
-    // What follows trusts the node, so that it is the node that refuses.
+    // The following clients trust the node's CA, so that any rejection comes from the node.
     let trusting = |bundle: Bundle| Bundle {
         authorities: format!("{}{}", own.authority.certificate(), bundle.authorities),
         ..bundle
@@ -88,7 +88,7 @@ async fn only_certificates_of_this_cluster_are_let_in() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_role_does_what_is_its_own() {
+async fn each_role_may_call_only_its_own_methods() {
     let mut cluster = secured(1, RedisSettings::default()).await;
     let ring = keys(&cluster).sign(&next(cluster.view.ring()));
     let install = InstallRingRequest { ring: Some(ring) };
@@ -115,7 +115,7 @@ async fn each_role_does_what_is_its_own() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rings_come_from_the_operator_alone() {
+async fn only_rings_signed_by_the_operator_are_installed() {
     let mut cluster = secured(1, RedisSettings::default()).await;
     let ring = next(cluster.view.ring());
     let good = keys(&cluster).sign(&ring);
@@ -130,7 +130,7 @@ async fn rings_come_from_the_operator_alone() {
         assert_eq!(refused.code(), Code::FailedPrecondition, "{refused}");
     }
 
-    // A member may pass on what the operator has signed, and nothing else.
+    // A member may forward a ring that the operator has signed, and no other.
     let as_node = connector(CLUSTER, &keys(&cluster).issue(Role::Node), UnixTime::now());
     let stream: BoxedIo = as_node(cluster.peer_address(0)).await.unwrap();
     let mut sender = Sender::over(stream, cluster.view.ring(), incarnation(0)).await;
@@ -147,7 +147,7 @@ async fn rings_come_from_the_operator_alone() {
     cluster.stop().await;
 }
 
-/// A new authority in steps: trusted beside the old one, then used, while nodes serve.
+/// Rotates the CA while the nodes serve: the new one is first trusted alongside the old one, and then used.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn credentials_change_without_a_restart() {
     let mut cluster = secured(2, RedisSettings::default()).await;
@@ -178,16 +178,16 @@ async fn credentials_change_without_a_restart() {
     cluster.stop().await;
 }
 
-/// What a node answers to an inline command over this connection.
+/// Sends an inline command over `stream`, and returns the node's replies.
 async fn answer(mut stream: impl tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin, command: &str) -> String {
     stream.write_all(format!("{command}\r\nQUIT\r\n").as_bytes()).await.unwrap();
     let mut reply = Vec::new();
-    // Connections may end without a goodbye, which is an error to who reads; what came before counts.
+    // A connection may close without a TLS `close_notify`, which is a read error. The data received before it still counts.
     while matches!(stream.read_buf(&mut reply).await, Ok(read) if read > 0) {}
     String::from_utf8(reply).unwrap()
 }
 
-/// A client that trusts this authority.
+/// Returns a TLS client that trusts `authority`.
 fn trusting(authority: &Authority) -> TlsConnector {
     let mut roots = RootCertStore::empty();
     let authority = CertificateDer::from_pem_slice(authority.certificate().as_bytes()).unwrap();
@@ -197,9 +197,9 @@ fn trusting(authority: &Authority) -> TlsConnector {
     TlsConnector::from(Arc::new(client.with_root_certificates(roots).with_no_client_auth()))
 }
 
-/// Clients may be shown a certificate from whom they trust anyway. It is none of the nodes' business.
+/// Clients can be given a certificate from a CA that they already trust. That does not affect connections between nodes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn clients_are_shown_another_certificate_once_there_is_a_good_one() {
+async fn separate_certificate_is_presented_to_clients_once_it_is_valid() {
     let mut cluster = secured(2, RedisSettings { tls: ClientTls::Optional, ..RedisSettings::default() }).await;
     let (company, address) = (Keys::new(), cluster.client_address(0));
     let is_shown_for = async |name: &'static str, authority: &Authority| {
@@ -223,14 +223,14 @@ async fn clients_are_shown_another_certificate_once_there_is_a_good_one() {
     until("the node says that it cannot use another", PATIENCE, async || !error().await.is_empty()).await;
     assert!(is_shown(&company.authority).await, "the one before stays");
 
-    // The operator and the other node speak to it as before.
+    // The operator and the other node still connect as before.
     let status = operator.status(StatusRequest {}).await.unwrap().into_inner();
     assert!(status.unreachable.is_empty(), "{status:?}");
     cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_operator_is_told_of_users_that_cannot_be_used() {
+async fn invalid_acl_file_is_reported_to_the_operator() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("users.acl");
     std::fs::write(&file, "user app on >secret ~* +@all\n").unwrap();
@@ -247,7 +247,7 @@ async fn the_operator_is_told_of_users_that_cannot_be_used() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn clients_speak_tls_on_the_same_port() {
+async fn clients_use_tls_on_the_same_port() {
     for wanted in [ClientTls::Optional, ClientTls::Required] {
         let mut cluster = secured(1, RedisSettings { tls: wanted, ..RedisSettings::default() }).await;
         let client = trusting(&keys(&cluster).authority);
@@ -267,9 +267,9 @@ async fn clients_speak_tls_on_the_same_port() {
     }
 }
 
-/// The end of a connection is told in both directions, whatever is still to be read.
+/// The close of a connection is detected in both directions, even if unread data remains.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn encrypted_connections_end_in_order() {
+async fn tls_connections_close_cleanly() {
     let mut cluster = secured(1, RedisSettings { tls: ClientTls::Optional, ..RedisSettings::default() }).await;
     let (client, address) = (trusting(&keys(&cluster).authority), cluster.client_address(0));
     let connect = async || {
@@ -294,9 +294,9 @@ async fn encrypted_connections_end_in_order() {
     assert_eq!(replies, b":1\r\n");
 }
 
-/// Of many nodes that start together none would else get through a handshake in time.
+/// Otherwise, when many nodes start together, no handshake would finish in time.
 #[tokio::test(start_paused = true)]
-async fn a_member_begins_few_handshakes_at_once() {
+async fn member_limits_its_concurrent_handshakes() {
     const CONNECTIONS: usize = 40;
     let own = Keys::new().issue(Role::Node);
     let client = Arc::new(Identity::new(CLUSTER, &own, UnixTime::now()).unwrap().member_client().unwrap());
@@ -311,10 +311,11 @@ async fn a_member_begins_few_handshakes_at_once() {
     (0..CONNECTIONS).for_each(|_| drop(opening.spawn(connect(String::new()))));
     let mut begun = 0;
     while begun < CONNECTIONS {
-        // Returns when nothing is left to do.
+        // With the paused clock, this returns when all tasks are idle.
         tokio::time::sleep(Duration::from_millis(1)).await;
         let connected = std::iter::from_fn(|| far_ends.try_recv().ok());
-        // What has begun ends here, and others have their turn. On other connections nothing comes: they are closed.
+        // Dropping these ends fails the started handshakes, which lets the next ones start. The other connections were closed
+        // without any data.
         let first = connected.filter_map(|mut far| far.read_u8().now_or_never()).filter(Result::is_ok).count();
         assert!((1..=CONNECTIONS / 4).contains(&first), "{first} at once");
         begun += first;

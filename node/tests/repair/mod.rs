@@ -1,4 +1,4 @@
-//! Anti-entropy among whole nodes over loopback.
+//! Tests of whole nodes in one process, over loopback or in virtual time: replication, repair, transactions and rebalancing.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests may panic")]
 
 mod ahead;

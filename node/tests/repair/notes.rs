@@ -1,4 +1,4 @@
-//! What a key weighs beside its value, however often nodes restart and whoever writes it.
+//! The size of a key's version vector, across restarts and with writes through any node.
 
 use super::cluster::{Cluster, incarnation, until, wall_ms};
 use annulus_node::config::Limits;
@@ -12,14 +12,14 @@ use std::time::Duration;
 
 const NODES: usize = 3;
 const PAUSE: Duration = Duration::from_millis(100);
-/// For a machine that has much else to do: a few seconds are enough.
+/// A few seconds are normally enough. The margin is for a heavily loaded machine.
 const PATIENCE: Duration = Duration::from_secs(300);
 
 fn limits() -> Limits {
     Limits { disk_reserve_bytes: 0, collect_pause: PAUSE, repair_pause: PAUSE, ..Limits::default() }
 }
 
-/// A client that has written something. It waits for as long as the node does.
+/// Returns a client that has completed a write. It has no response timeout.
 async fn client(cluster: &Cluster, node: usize) -> MultiplexedConnection {
     let client = redis::Client::open(format!("redis://{}", cluster.client_address(node))).unwrap();
     let config = redis::AsyncConnectionConfig::new().set_response_timeout(None);
@@ -43,7 +43,7 @@ fn stored(cluster: &Cluster, node: usize, key: &[u8]) -> Object {
 async fn a_restart_adds_one_actor_to_a_key_and_writes_add_none() {
     const RESTARTS: usize = 6;
     let mut cluster = Cluster::new(1, 16);
-    // Births are random at this level, and nothing is removed.
+    // At this data level, actor IDs are random and version vector entries are never pruned.
     let ring = Ring { level: LEVEL_NOTES - 1, ..cluster.view.ring().clone() };
     cluster.view = RingView::new(ring).unwrap();
     for _ in 0..RESTARTS {
@@ -59,7 +59,8 @@ async fn a_restart_adds_one_actor_to_a_key_and_writes_add_none() {
     assert_eq!(stored(&cluster, 0, b"key").context().iter().len(), RESTARTS);
 }
 
-/// As earlier versions have left them: a string with an actor for each write, and a counter with one for each ballot.
+/// Returns objects as earlier versions left them: a string with an actor for each write, and a counter with an actor for each
+/// ballot.
 fn swollen() -> [Object; 2] {
     let actor =
         |birth| Actor { incarnation: incarnation(birth as usize % NODES).as_u64_pair().1, birth: birth << 50 };
@@ -78,9 +79,9 @@ fn swollen() -> [Object; 2] {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn swollen_keys_shrink_while_they_are_written_and_at_rest() {
+async fn bloated_version_vectors_shrink_on_busy_and_idle_keys() {
     let mut cluster = Cluster::new(NODES, 16);
-    // Each write that is answered is everywhere, so that the next one replaces it, whichever node that is sent to.
+    // Each acknowledged write is on all nodes, so that the next one replaces it, whichever node receives it.
     let all = NODES as u8;
     let quorums = Quorums { n: all, r: all, w: all, sloppy: false };
     cluster.view = RingView::new(Ring { quorums, ..cluster.view.ring().clone() }).unwrap();
@@ -96,7 +97,7 @@ async fn swollen_keys_shrink_while_they_are_written_and_at_rest() {
     for node in 0..NODES {
         clients.push(client(&cluster, node).await);
     }
-    // What a node did not answer in time may have been added all the same.
+    // An increment that timed out may still have been applied.
     let (mut written, mut sum, mut sum_max) = (0, 999, 999);
     let are_light = |cluster: &Cluster| {
         let light =

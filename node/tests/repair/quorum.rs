@@ -1,4 +1,5 @@
-//! Quorums while lists have another length than n, as they do between a change of n and the end of its moves.
+//! Quorums, including while preference lists are longer or shorter than n, as they are from a change of n until its moves are
+//! complete.
 
 use super::cluster::{Cluster, until, wall_ms, written};
 use annulus_node::config::Limits;
@@ -14,7 +15,7 @@ use tokio::net::TcpStream;
 
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// What a node answers to `GET key`.
+/// Returns a node's reply to `GET key`.
 async fn get(cluster: &Cluster, node: usize) -> String {
     ask(cluster, node, "GET key").await
 }
@@ -27,10 +28,10 @@ async fn ask(cluster: &Cluster, node: usize, command: &str) -> String {
     String::from_utf8_lossy(&reply[..bytes]).into_owned()
 }
 
-/// n was lowered from 5 to 3, and the lists still have five members: a write is at three of them, so a read has to ask
-/// three as well. The two that do not have it must not answer that there is nothing.
+/// n was lowered from 5 to 3, but the preference lists still have five members. A write is on three of them, so a read must also
+/// query three. The two that lack the write must not report that the key is missing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_long_list_is_read_by_a_majority_of_it() {
+async fn read_of_a_list_longer_than_n_needs_a_majority_of_the_list() {
     let mut cluster = Cluster::new(5, 16);
     let mut ring = cluster.view.ring().clone();
     ring.quorums = Quorums { n: 3, r: 2, w: 2, sloppy: false };
@@ -39,7 +40,7 @@ async fn a_long_list_is_read_by_a_majority_of_it() {
     for node in 0..3 {
         cluster.plant(node, [(Bytes::from_static(b"key"), value.clone())]);
     }
-    // Nobody repairs: what is missing stays so for this test.
+    // Disable anti-entropy, so that the two nodes still lack the key.
     let limits = Limits { disk_reserve_bytes: 0, repair_pause: Duration::from_secs(3600), ..Limits::default() };
     for node in [3, 4] {
         cluster.start(node, limits.clone()).await;
@@ -58,9 +59,9 @@ async fn a_long_list_is_read_by_a_majority_of_it() {
     cluster.stop().await;
 }
 
-/// A node whose disk is full has others take writes, and refuses them itself once theirs are full too.
+/// A node whose disk is full forwards writes to the others, and rejects them once their disks are full too.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn writes_go_past_a_full_disk() {
+async fn writes_bypass_a_full_disk() {
     let mut cluster = Cluster::new(3, 16);
     let mut ring = cluster.view.ring().clone();
     ring.quorums = Quorums { n: 3, r: 2, w: 2, sloppy: true };
@@ -71,7 +72,7 @@ async fn writes_go_past_a_full_disk() {
     let fill = |node: usize| cluster.engines[node].set_disk(DiskSpace { bytes_free: 900, bytes_total: 1 << 30 });
     until("the nodes are there", PATIENCE, async || ask(&cluster, 0, "SET a 1").await == "+OK\r\n").await;
     fill(0);
-    // For a moment it still counts on the room that it had.
+    // The node briefly relies on its cached free space.
     until("the full disk is seen", PATIENCE, async || {
         cluster.control(0).await.status(StatusRequest {}).await.unwrap().into_inner().disk_full
     })
@@ -81,7 +82,7 @@ async fn writes_go_past_a_full_disk() {
     {
         assert_eq!(ask(&cluster, 0, command).await, reply, "{command}");
     }
-    // In hash slots that any of them leads.
+    // Cover hash slots with each of the nodes as leader.
     for (node, number) in (0..3).cycle().zip(0..30) {
         for counted in 1..4 {
             let counting = ask(&cluster, node, &format!("INCR count:{number}")).await;
@@ -95,7 +96,7 @@ async fn writes_go_past_a_full_disk() {
     .await;
     for (node, number) in (0..3).cycle().zip(0..60) {
         let refused = ask(&cluster, node, &format!("INCR count:{number}")).await;
-        // The one with room may have accepted it.
+        // The node with free space may have accepted the write.
         let is_told = ["-DISKFULL disk full", "-UNCERTAIN disk full"].iter().any(|why| refused.starts_with(why));
         assert!(is_told, "count:{number} at node {node}: {refused}");
     }
@@ -104,9 +105,9 @@ async fn writes_go_past_a_full_disk() {
     cluster.stop().await;
 }
 
-/// What a connection asks for holds for every command that writes, whether it sets a value, changes one or runs a program.
+/// A connection's consistency setting applies to every write: plain writes, read-modify-write commands, transactions and scripts.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_write_waits_for_as_many_replicas_as_its_connection_wants() {
+async fn every_write_waits_for_the_quorum_that_its_connection_requests() {
     let mut cluster = Cluster::new(3, 16);
     let mut ring = cluster.view.ring().clone();
     ring.quorums = Quorums { n: 3, r: 2, w: 2, sloppy: false };
@@ -136,9 +137,9 @@ async fn every_write_waits_for_as_many_replicas_as_its_connection_wants() {
     cluster.stop().await;
 }
 
-/// A leader keeps its ballot for as long as no other node leads the slot. By then w may have been raised.
+/// A leader keeps its ballot until another node leads the slot. Meanwhile, w may have been raised.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_goes_by_the_quorums_in_force() {
+async fn leader_uses_the_current_quorums() {
     let mut cluster = Cluster::new(3, 16);
     let mut ring = cluster.view.ring().clone();
     ring.quorums = Quorums { n: 3, r: 2, w: 2, sloppy: false };
@@ -158,10 +159,9 @@ async fn a_leader_goes_by_the_quorums_in_force() {
     cluster.stop().await;
 }
 
-/// A write that comes to a node which has yet to be filled takes the place of what the others have, and does not stand
-/// beside it.
+/// A write that is sent to a node that is still filling must replace the other replicas' value, and not become its sibling.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_is_being_filled_has_others_coordinate() {
+async fn filling_node_forwards_writes_to_another_coordinator() {
     let mut cluster = Cluster::new(4, 16);
     let mut ring = cluster.view.ring().clone();
     ring.quorums = Quorums { n: 3, r: 2, w: 2, sloppy: false };
@@ -195,10 +195,10 @@ async fn a_node_that_is_being_filled_has_others_coordinate() {
     cluster.stop().await;
 }
 
-/// n is being lowered from 5 to 3: a write that both who go have, and one of those who stay, would be missed by a read
-/// that asks the other two. So they compare before the shorter list serves.
+/// n is being lowered from 5 to 3. A write that is on both departing replicas and one remaining replica would be missed by a read
+/// of the other two. The replicas therefore synchronize before the shorter list takes effect.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn those_who_stay_in_a_shorter_list_get_what_those_who_go_have() {
+async fn remaining_replicas_of_a_shortened_list_get_the_data_of_departing_ones() {
     let mut cluster = Cluster::new(5, 16);
     let mut ring = cluster.view.ring().clone();
     ring.quorums = Quorums { n: 3, r: 2, w: 2, sloppy: false };
@@ -227,9 +227,9 @@ async fn those_who_stay_in_a_shorter_list_get_what_those_who_go_have() {
     cluster.stop().await;
 }
 
-/// The process before may have granted others leases.
+/// The previous process may have granted leases to other nodes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_starts_anew_serves_once_no_lease_of_it_holds() {
+async fn restarted_node_serves_only_after_its_granted_leases_expire() {
     let mut cluster = Cluster::new(1, 16);
     for has_ring in [false, true] {
         let began = Instant::now();

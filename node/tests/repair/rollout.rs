@@ -1,4 +1,4 @@
-//! What a rollout goes by: whether all nodes reach each other, as they say themselves.
+//! A rolling update proceeds only if all nodes report that they can reach each other.
 
 use super::cluster::{Cluster, until};
 use annulus_node::config::Limits;
@@ -10,7 +10,7 @@ use std::time::Duration;
 const NODES: usize = 3;
 const PATIENCE: Duration = Duration::from_secs(15);
 
-/// What the planner does when all pods are of an older template than new ones would be.
+/// Returns the planner's decision when all pods have an outdated template.
 async fn roll_out(cluster: &Cluster) -> Plan {
     let ring = cluster.view.ring();
     let copied = ring.copy_bytes_per_second;
@@ -35,8 +35,8 @@ fn restarts(plan: &Plan) -> bool {
     matches!(plan.action, Some(Action::RestartPod { .. }))
 }
 
-/// Nodes that owe each other nothing hardly speak. Without being asked they would not notice for seconds, in which another pod
-/// could be restarted.
+/// Idle nodes exchange few messages. Unless the status request made them probe, they would not notice a network partition for
+/// seconds, during which another pod could be restarted.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_pod_is_restarted_while_two_idle_nodes_cannot_reach_each_other() {
     let mut cluster = Cluster::new(NODES, 16);
@@ -44,7 +44,7 @@ async fn no_pod_is_restarted_while_two_idle_nodes_cannot_reach_each_other() {
         cluster.start(node, Limits { disk_reserve_bytes: 0, ..Limits::default() }).await;
     }
     until("a pod may be restarted", PATIENCE, async || restarts(&roll_out(&cluster).await)).await;
-    // Nothing is asked any more, and the last signs of life are older than any that are taken for fresh.
+    // Send no requests for a while, so that the last heartbeats are too old to count as recent.
     tokio::time::sleep(Duration::from_secs(2)).await;
     *cluster.apart.lock().unwrap() = Some([0, 1]);
     let held_up = roll_out(&cluster).await;

@@ -1,4 +1,4 @@
-//! Walking along the ring and counting its keys while a host hangs: nothing comes from it, and no connection to it ends.
+//! Scanning and counting keys while a host hangs: it sends nothing, but its connections stay open.
 
 use super::cluster::{Cluster, until};
 use crate::front::memory::patient;
@@ -8,7 +8,7 @@ use redis::AsyncCommands;
 use std::time::Duration;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn other_holders_are_asked_in_the_place_of_one_that_hangs() {
+async fn scans_query_other_replicas_instead_of_a_hung_one() {
     const KEYS: usize = 300;
     let mut cluster = Cluster::with_replicas(3, 4, 32);
     let quorums = Quorums { n: 3, r: 2, w: 2, sloppy: true };

@@ -1,4 +1,4 @@
-//! The other end of a peer stream, byte by byte.
+//! A hand-written client for the peer protocol.
 
 use super::cluster::{Cluster, incarnation};
 use annulus_proto::v1::{Frame, Hello, Reply};
@@ -9,18 +9,18 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use uuid::Uuid;
 
-/// A member that speaks for itself, and knows what the first release knew.
+/// A mock member that uses only the protocol features of the first release.
 pub struct Sender<S = TcpStream>(S);
 
 impl Sender {
-    /// One that begins a stream to the first node, and means that incarnation.
+    /// Opens a stream to the first node, and expects it to have the incarnation `meant`.
     pub async fn new(cluster: &Cluster, ring: &Ring, meant: Uuid) -> Self {
         Self::over(TcpStream::connect(cluster.peer_address(0)).await.unwrap(), ring, meant).await
     }
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Sender<S> {
-    /// One that begins a stream over this connection.
+    /// Opens a stream over an existing connection.
     pub async fn over(mut stream: S, ring: &Ring, meant: Uuid) -> Self {
         stream.write_all(b"annulus\x02").await.unwrap();
         let bytes = |uuid: Uuid| Bytes::copy_from_slice(uuid.as_bytes());
@@ -41,7 +41,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Sender<S> {
         self.0.write_all(&frame).await.unwrap();
     }
 
-    /// The next frame.
+    /// Reads the next frame.
     pub async fn frame(&mut self) -> std::io::Result<Frame> {
         let length = self.0.read_u32().await?;
         let mut bytes = vec![0; length as usize];
@@ -49,7 +49,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Sender<S> {
         Ok(Frame::decode(bytes.as_slice())?)
     }
 
-    /// The next frame with replies.
+    /// Returns the replies in the next frame that has any.
     pub async fn replies(&mut self) -> Vec<Reply> {
         loop {
             let frame = self.frame().await.unwrap();

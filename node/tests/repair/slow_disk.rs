@@ -15,14 +15,14 @@ use std::time::Duration;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// A disk behind a page cache that remembers each key once it has been read or written.
+/// A disk with a page cache that retains each key once it has been read or written.
 struct SlowDisk {
     memory: Arc<MemoryEngine>,
     page_cache: Mutex<HashSet<Bytes>>,
     runtime_thread: ThreadId,
     is_serving: AtomicBool,
     cold_reads: AtomicUsize,
-    /// Where the runtime thread has waited.
+    /// Backtraces of the places where the runtime thread has waited for the disk.
     stalls: Mutex<Vec<String>>,
 }
 
@@ -40,7 +40,7 @@ impl Engine for SlowDisk {
         if space != Space::Meta && !self.page_cache.lock().unwrap().contains(key) {
             self.wait();
         }
-        // Even for cached keys, so that the node never finds the disk fast.
+        // Sleep even for cached keys, so that the node never considers the disk fast.
         std::thread::sleep(Duration::from_micros(250));
         self.page_cache.lock().unwrap().insert(Bytes::copy_from_slice(key));
         self.memory.get(space, key)

@@ -22,7 +22,7 @@ async fn step(ring: &VirtualRing, node: usize, id: u64, step: Step) -> Result<()
     PeerClient::new(ring.channel(node).await).snapshot(request).await.map(drop)
 }
 
-/// Takes a snapshot at the first node.
+/// Takes a snapshot on the first node.
 async fn take(ring: &VirtualRing, id: u64) {
     for each in [Step::Pause, Step::Take, Step::Confirm] {
         step(ring, 0, id, each).await.unwrap();
@@ -33,7 +33,7 @@ async fn is_retained(ring: &VirtualRing, id: u64) -> bool {
     step(ring, 0, id, Step::Renew).await.is_ok()
 }
 
-/// The number that a key holds in the snapshots of a majority of its replicas.
+/// Returns a key's numeric value, merged from the snapshots of a majority of its replicas.
 async fn read(ring: &VirtualRing, id: u64, key: &str) -> i64 {
     let (token, mut merged) = (ring.view.token(key.as_bytes()), Object::default());
     for member in &ring.view.placement(ring.view.partition(token)).unwrap().preference[..2] {
@@ -59,7 +59,7 @@ async fn read(ring: &VirtualRing, id: u64, key: &str) -> i64 {
 }
 
 #[tokio::test(start_paused = true)]
-async fn snapshots_of_different_moments_within_a_pause_have_whole_transactions() {
+async fn snapshots_at_different_times_within_a_pause_have_whole_transactions() {
     const NODES: usize = 6;
     let mut ring = VirtualRing::with(NODES, 16);
     ring.start().await;
@@ -100,7 +100,7 @@ async fn snapshots_of_different_moments_within_a_pause_have_whole_transactions()
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_pause_ends_by_itself_and_its_snapshot_is_never_read() {
+async fn a_pause_expires_and_its_snapshot_is_never_read() {
     let mut ring = VirtualRing::with(3, 16);
     ring.start().await;
     try_join_all((0..3).map(|node| step(&ring, node, 1, Step::Pause))).await.unwrap();

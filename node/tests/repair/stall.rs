@@ -1,4 +1,4 @@
-//! A newcomer whose source has fallen silent says so, and whom it waits for.
+//! A joining node whose source has stopped responding reports the stall, and names the source.
 
 use super::cluster::{Cluster, wall_ms, written};
 use annulus_node::config::Limits;
@@ -10,11 +10,11 @@ use dynamo::ring::{PendingReplicas, Phase, RingView};
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-/// What a user is promised: any stall gives its reason within this time.
+/// The reason for any stall must be reported to the user within this time.
 const REASON_WITHIN: Duration = Duration::from_secs(10);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stalled_copy_names_whom_it_waits_for_within_ten_seconds() {
+async fn stalled_copy_names_its_source_within_ten_seconds() {
     let mut cluster = Cluster::new(2, 16);
     let mut ring = cluster.view.ring().clone();
     for placement in &mut ring.partitions {

@@ -1,4 +1,4 @@
-//! Each member has one stream to a node, and begins another only when it has given that one up.
+//! Each member has one stream to a node, and opens another only after it has abandoned the first.
 
 use super::cluster::{Cluster, incarnation, written};
 use super::sender::Sender;
@@ -12,9 +12,10 @@ use std::time::Duration;
 
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// A node that has lost its volume is two members for a while, at one address: who looks for the one finds the other.
+/// A node that has lost its volume is two members at one address for a while, so a stream meant for the old one reaches the new
+/// one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whoever_looks_for_another_incarnation_does_not_end_the_stream_with_this_one() {
+async fn stream_for_another_incarnation_does_not_close_the_current_stream() {
     let mut cluster = Cluster::new(3, 16);
     cluster.start(0, Limits { disk_reserve_bytes: 0, ..Limits::default() }).await;
     let ring = cluster.view.ring().clone();
@@ -41,9 +42,9 @@ async fn whoever_looks_for_another_incarnation_does_not_end_the_stream_with_this
     cluster.stop().await;
 }
 
-/// It would end a stream on which nothing comes for a second.
+/// Such a node closes a stream that is silent for a second.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_of_an_earlier_release_is_given_signs_of_life_all_the_time() {
+async fn node_of_an_earlier_release_gets_continuous_heartbeats() {
     let mut cluster = Cluster::new(3, 16);
     cluster.start(0, Limits { disk_reserve_bytes: 0, ..Limits::default() }).await;
     let ring = cluster.view.ring().clone();
@@ -53,15 +54,15 @@ async fn a_node_of_an_earlier_release_is_given_signs_of_life_all_the_time() {
         frame.expect("a sign of life within a second").unwrap();
         released.send(Frame { epoch: ring.epoch, ..Frame::default() }).await;
     }
-    // Nor is it waited for when it is silent itself.
+    // The stream is also closed if that node itself is silent.
     let ended = async { while released.frame().await.is_ok() {} };
     tokio::time::timeout(Duration::from_secs(3), ended).await.expect("a silent stream is ended");
     cluster.stop().await;
 }
 
-/// What they wait for may come on the same stream.
+/// The message that they wait for may arrive on the same stream.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn requests_that_wait_for_others_do_not_hold_up_those_behind_them() {
+async fn waiting_requests_do_not_block_later_ones_on_the_stream() {
     const READS: u64 = 200;
     let mut cluster = Cluster::new(3, 16);
     cluster.start(0, Limits { disk_reserve_bytes: 0, ..Limits::default() }).await;

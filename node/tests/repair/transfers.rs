@@ -1,4 +1,5 @@
-//! Moves between hash slots below data level 5: what a node that has ended has left of one, and what is kept of them for a backup.
+//! Moves between hash slots below data level 5: finishing a move after its node has crashed, and retaining moved data for a
+//! backup.
 
 use super::cluster::{Cluster, until};
 use crate::front::memory::{Memory, patient, serve};
@@ -11,9 +12,9 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_taken_arrives_though_its_node_has_ended() {
+async fn interrupted_move_is_finished_after_its_node_has_crashed() {
     const NODES: usize = 3;
-    // A node that could write to one of both slots only.
+    // Simulate a node that could write to only one of the two slots.
     let ended = serve(Memory::of_level(Limits::default(), LEVEL_NOTES)).await;
     let mut client = patient(&redis::Client::open(format!("redis://{}", ended.address)).unwrap()).await;
     let elements: Vec<u32> = (0..5000).collect();
@@ -47,7 +48,7 @@ async fn what_was_taken_arrives_though_its_node_has_ended() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn pages_count_among_what_is_kept_for_a_backup() {
+async fn pages_count_towards_the_limit_on_moved_data_retained_for_a_backup() {
     let before = Memory::new(Limits::default());
     Backups::begin(&before).await.unwrap();
     let under_way = before.keys().remove(0);
@@ -60,7 +61,7 @@ async fn pages_count_among_what_is_kept_for_a_backup() {
         patient(&redis::Client::open(format!("redis://{}", cluster.client_address(0))).unwrap()).await;
     until("it serves", Duration::from_secs(60), async || client.exists::<_, bool>("from").await.is_ok()).await;
     let noted = cluster.stored(0, &under_way);
-    // Nearly 4 MiB each time.
+    // Each iteration moves nearly 4 MiB.
     for _ in 0..17 {
         assert_eq!(cluster.stored(0, &under_way), noted, "there is room so far");
         client.rpush::<_, _, ()>("from", vec!["x".repeat(1 << 16); 63]).await.unwrap();

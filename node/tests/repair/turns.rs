@@ -1,4 +1,5 @@
-//! Concurrent scripts over the same hash slots, at all nodes: none fails, with locks or, below data level 5, with turns.
+//! Concurrent scripts on the same hash slots, sent to all nodes. None fails, whether the slots are locked or, below data level 5,
+//! the scripts take turns.
 
 use super::cluster::Cluster;
 use super::exact::started_at_level;
@@ -14,7 +15,7 @@ const NODES: usize = 3;
 const CLIENTS: usize = 50;
 const JOBS: usize = 4;
 
-/// What a queue does whose keys have no hash tag: a job is added, taken, and done with.
+/// The scripts of a job queue whose keys have no hash tag: add a job, take it, and complete it.
 const ADD: &str = "local id = redis.call('incr', KEYS[1])
     redis.call('hset', KEYS[2], id, ARGV[1])
     redis.call('lpush', KEYS[3], id)
@@ -48,7 +49,7 @@ async fn run<T: FromRedisValue>(
     cmd("EVAL").arg(script).arg(keys.len()).arg(keys).arg(arguments).query_async(client).await
 }
 
-/// Adds jobs, and works on as many.
+/// Adds `JOBS` jobs, and processes the same number.
 async fn work(client: &mut MultiplexedConnection, number: usize) -> Result<(), RedisError> {
     for _ in 0..JOBS {
         let _: usize = run(client, (ADD, &["id", "data", "wait", "events", "marker"]), &[number]).await?;
@@ -61,7 +62,7 @@ async fn work(client: &mut MultiplexedConnection, number: usize) -> Result<(), R
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn scripts_over_the_same_slots_all_take_place() {
+async fn concurrent_scripts_on_the_same_slots_all_commit() {
     for level in [LEVEL_NOTES, LEVEL_ATOMIC] {
         run_queue(started_at_level(Limits { disk_reserve_bytes: 0, ..Limits::default() }, level).await).await;
     }

@@ -1,5 +1,5 @@
-//! A ring of nodes on tokio's paused clock, connected by pipes in memory. Timers and commits take virtual time, so a test can
-//! assert how long background work takes, whatever the load of the machine.
+//! A ring of nodes on tokio's paused clock, connected by in-memory pipes. Timers and commits take virtual time, so a test can
+//! assert how long background work takes, regardless of the machine's load.
 
 use super::cluster::{CLUSTER, incarnation};
 use annulus_node::config::Limits;
@@ -33,16 +33,16 @@ pub const START_MS: u64 = 1_800_000_000_000;
 const COMMIT_TIME: Duration = Duration::from_millis(2);
 const PIPE_BYTES: usize = 64 << 10;
 
-/// Accepts connections for a node, while that runs.
+/// Accepts connections for a node while it is running.
 type Port = Arc<Mutex<Option<mpsc::UnboundedSender<DuplexStream>>>>;
 
 pub struct VirtualRing {
     pub engines: Vec<Arc<MemoryEngine>>,
     pub limits: Limits,
     pub network: Arc<Network>,
-    /// The node that neither sends nor receives anything on connections between nodes.
+    /// The node that is cut off from all other nodes.
     pub isolated: watch::Sender<Option<usize>>,
-    /// A node whose wall clock stands still, and the time that it shows.
+    /// A node whose wall clock is stopped, and the time that it shows.
     pub stopped_clock: Arc<Mutex<Option<(usize, u64)>>>,
     pub view: RingView,
     began: Instant,
@@ -56,10 +56,10 @@ pub struct VirtualRing {
 pub struct Network {
     /// One-way latency, in milliseconds.
     pub latency_ms: AtomicU64,
-    /// The number of transmissions: one for each frame, if there are few.
+    /// Number of transmissions. Under light load, each frame is one transmission.
     pub messages: AtomicU64,
     pub bytes: AtomicU64,
-    /// Links, each from one node to another, on which messages are held back.
+    /// The links on which messages are held back, each given as sender and receiver.
     pub cut: watch::Sender<Vec<[usize; 2]>>,
 }
 
@@ -141,7 +141,7 @@ impl VirtualRing {
         wall_ms(self.began)
     }
 
-    /// The number of objects on the fullest node.
+    /// Returns the number of objects on the node that has the most.
     pub fn stored(&self) -> usize {
         self.engines.iter().map(|engine| engine.len(Space::Data)).max().unwrap()
     }
@@ -158,17 +158,17 @@ impl VirtualRing {
         PubSub::new(&RedisConnectionInfo::default(), connect(&self.client_ports[node]).unwrap()).await.unwrap()
     }
 
-    /// A connection to the Redis port.
+    /// Opens a raw connection to a node's Redis port.
     pub fn socket(&self, node: usize) -> DuplexStream {
         connect(&self.client_ports[node]).unwrap()
     }
 
-    /// The operator's connection, which is not part of the [`Network`].
+    /// Connects to a node's control API as the operator does, outside the [`Network`].
     pub async fn control(&self, node: usize) -> ControlClient<Channel> {
         ControlClient::new(self.channel(node).await)
     }
 
-    /// Such a connection to the peer port, for any service.
+    /// Opens a channel to a node's peer port for any service, outside the `Network`.
     pub async fn channel(&self, node: usize) -> Channel {
         let port = self.peer_ports[node].clone();
         let connector: Connector =
@@ -249,7 +249,7 @@ async fn relay(
     }
 }
 
-/// The command of a line with single spaces between its arguments.
+/// Builds a command from a line whose arguments are separated by single spaces.
 pub fn command(line: &str) -> redis::Cmd {
     let mut command = redis::Cmd::new();
     command.arg(line.split(' ').collect::<Vec<_>>());

@@ -5,7 +5,8 @@ use super::{TIMEOUT, with_value};
 use annulus_redis::store::{Consistency, KeyValue, Programs, Ran, Snapshot};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-/// The program is a key, which is written three times. The reply is when the first and the last time were.
+/// A program runner that treats the program as a key, and writes that key three times. It replies with the first and last
+/// timestamps.
 pub(super) struct Writer;
 
 impl Programs for Writer {
@@ -23,10 +24,10 @@ impl Programs for Writer {
     }
 }
 
-/// Large collections are numbered by who creates them, and when: two that are created at once would else have one number, and pages of
-/// each other.
+/// A large collection's number is derived from its actor and timestamp. Otherwise, two that are created in one batch would get
+/// the same number, and share pages.
 #[tokio::test]
-async fn each_writes_later_than_those_before_it() {
+async fn transactions_in_a_batch_get_disjoint_timestamps() {
     let (holder, answers) = with_peers().await;
     answers.add_permits(10_000);
     let keys = (0..100).map(|number| Bytes::from(format!("{{a}}{number}")));

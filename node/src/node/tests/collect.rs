@@ -1,4 +1,5 @@
-//! What a holder does, and lets others do, about notes.
+//! A replica's part in garbage collection: pruning version vector entries (*notes*), finishing transfers, and finding unused
+//! pages.
 
 use super::late::with_peers;
 use super::{Holder, NodeParts, TIMEOUT, object};
@@ -18,7 +19,8 @@ use dynamo::transaction::{BallotNumber, BatchId, Condition, Message, Proposal};
 use futures::FutureExt;
 use uuid::Uuid;
 
-/// Whether a holder has to keep the needless notes of a key while a batch is undecided that gives the key these values.
+/// Returns whether a replica must retain a key's obsolete version vector entries while an undecided batch gives the key these
+/// values.
 async fn are_kept_for(undecided: &[&'static str]) -> bool {
     let holder = Holder::start(net::tcp_connector()).await;
     let replica = &holder.parts.replica;
@@ -43,16 +45,16 @@ async fn refuses_notes(holder: &Holder, key: Bytes, notes: &Context) -> bool {
     holder.parts.collector.answer(&request).await.unwrap().refused.contains(&0)
 }
 
-/// On a counter that is raised all the time there always is an undecided batch.
+/// A counter that is incremented constantly always has an undecided batch.
 #[tokio::test]
-async fn a_batch_that_has_replaced_the_same_writes_keeps_no_notes() {
+async fn undecided_batch_that_covers_the_same_writes_does_not_block_pruning() {
     assert!(!are_kept_for(&["1", "2", "3", "4"]).await);
     assert!(are_kept_for(&["1"]).await, "it would bring the first value back");
 }
 
-/// Without the note of the ballot in the commit record, a committed transaction would appear aborted.
+/// Without the ballot's version vector entry in the commit record, a committed transaction would appear aborted.
 #[tokio::test]
-async fn notes_of_a_commit_record_are_kept_while_an_intent_names_their_ballot() {
+async fn commit_record_is_not_pruned_while_an_intent_refers_to_its_ballot() {
     let holder = Holder::start(net::tcp_connector()).await;
     let (key, here) = (commit_record(7), object(&["1", "2", "3"]));
     let stored = holder.parts.replica.merge(holder.view.token(&key), &key, here.clone(), holder.view.epoch());
@@ -76,7 +78,7 @@ async fn notes_of_a_commit_record_are_kept_while_an_intent_names_their_ballot() 
     }
 }
 
-/// Whether a holder finds what others have begun to move to another hash slot, if this member leads that.
+/// Returns whether the collector finds an unfinished transfer between hash slots, in a slot whose leader satisfies `is_led_by`.
 async fn finds_transfer(holder: &Holder, is_led_by: impl Fn(MemberIndex) -> bool) -> bool {
     let view = holder.parts.ring.load().unwrap().view.clone();
     let is_led = |key: &Bytes| is_led_by(view.placement(view.partition(view.token(key))).unwrap().preference[0]);
@@ -87,7 +89,7 @@ async fn finds_transfer(holder: &Holder, is_led_by: impl Fn(MemberIndex) -> bool
     let stored = holder.parts.replica.merge(view.token(&note), &note, object(&["note"]), view.epoch());
     let stored = stored.now_or_never().unwrap().unwrap().unwrap();
     let collecting = tokio::spawn(collector.clone().run());
-    // A round begins while the note is counted, and not yet on the disk.
+    // A collector round starts while the transfer's record is counted but not yet on disk.
     std::thread::sleep(2 * Limits::default().collect_pause);
     drop(commits);
     stored.await.unwrap();
@@ -96,24 +98,25 @@ async fn finds_transfer(holder: &Holder, is_led_by: impl Fn(MemberIndex) -> bool
     found
 }
 
-/// Nodes of earlier releases leave what others have begun to move to another hash slot.
+/// Nodes of earlier releases do not finish transfers between hash slots that other nodes have started.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_holder_ends_transfers_that_an_earlier_release_leaves() {
+async fn replica_finishes_transfers_that_an_earlier_release_ignores() {
     let (holder, answers) = with_peers().await;
     answers.add_permits(10_000);
     assert!(finds_transfer(&holder, |first| first != MemberIndex(0)).await);
 }
 
-/// Until then nobody sees what is under way.
+/// The data in transit is invisible to clients until the transfer is finished.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_transfer_is_ended_while_its_partition_moves() {
+async fn transfer_is_finished_while_its_partition_moves() {
     let (holder, answers) = with_peers().await;
     answers.add_permits(10_000);
     holder.begin_to_move().await;
     assert!(finds_transfer(&holder, |first| first == MemberIndex(0)).await);
 }
 
-/// Nothing marks the slot as due at a node that has copied the pages of a collection that was overwritten before.
+/// A node may copy the pages of a collection that was overwritten earlier, and nothing then marks the slot for garbage
+/// collection.
 #[tokio::test]
 async fn unused_pages_are_found_after_their_partition_has_moved() {
     let holder = Holder::start(net::tcp_connector()).await;

@@ -1,5 +1,5 @@
-//! Reads beside commits that fail. What a transaction has written is decided, answered and shown before the commit that makes it part
-//! of the data has ended; should that fail, the holder knows only that the batch may be decided.
+//! Reads that race with failing commits. A transaction's writes are decided, acknowledged and visible before the commit that
+//! applies them has finished. If that commit fails, the replica knows only that the batch may be decided.
 
 use super::{Holder, TIMEOUT, ballot, is_stored, value};
 use crate::net;
@@ -10,7 +10,8 @@ use dynamo::transaction::Message;
 use futures::FutureExt;
 use std::time::Duration;
 
-/// A holder whose keys of one slot have old values, and new ones of a batch that is about to be decided.
+/// Returns a replica in which `keys`, all of one slot, have old values, and the message that decides an accepted batch with new
+/// values.
 async fn with_new_values(keys: &[&'static str]) -> (Holder, Message) {
     let holder = Holder::start(net::tcp_connector()).await;
     let old = Message::Decided(holder.accept(keys, &["old"]).await);
@@ -20,7 +21,7 @@ async fn with_new_values(keys: &[&'static str]) -> (Holder, Message) {
 }
 
 #[tokio::test]
-async fn a_value_that_is_being_taken_back_is_not_missed() {
+async fn read_does_not_miss_a_value_that_is_being_rolled_back() {
     let keys = ["{a}1", "{a}2"];
     let (holder, decided) = with_new_values(&keys).await;
     let second = keys[1].as_bytes();
@@ -32,7 +33,7 @@ async fn a_value_that_is_being_taken_back_is_not_missed() {
     // Starts the deferred commit. Its timer cannot fire while this thread is blocked.
     drop(holder.parts.replica.committer().barrier());
     drop(commits);
-    // The first key is taken back, while the second is looked for on the disk.
+    // The first key is rolled back while the second is being read from disk.
     holder.engine.wait_for_get();
     let mut by_peer = holder.read(&keys[..1]);
     let options = Consistency { read: Some(1), ..Consistency::default() };
@@ -48,7 +49,7 @@ async fn a_value_that_is_being_taken_back_is_not_missed() {
 }
 
 #[tokio::test]
-async fn a_value_that_is_taken_back_during_a_read_is_not_missed() {
+async fn read_does_not_miss_a_value_that_is_rolled_back_during_it() {
     let (holder, decided) = with_new_values(&["a"]).await;
     let other = Message::Decided(holder.accept(&["b"], &["other"]).await);
     let commits = holder.engine.commits.lock();

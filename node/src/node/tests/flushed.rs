@@ -1,4 +1,4 @@
-//! A database that was flushed, at a node whose peers still show what was in it.
+//! Flushing a database on a node whose peers still return its old contents.
 
 use super::late::{Answering, answer, with_peers_that};
 use super::{Holder, NOW_MS, ballot, ballot_number, with_value};
@@ -19,14 +19,14 @@ use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-/// Clocks of other nodes are ahead by so much.
+/// How far the other nodes' clocks are ahead.
 const AHEAD_MS: u64 = 5000;
 
 fn ahead_by(ms: u64) -> Hlc {
     Hlc::from_wall(NOW_MS + ms)
 }
 
-/// A holder of a key, among peers that have another value of it, written at this time. Their clocks are ahead.
+/// Returns a replica of a key whose peers have another value with the timestamp `written`. Their clocks are ahead.
 async fn among_peers_with(written: Hlc) -> Holder {
     let answering: Answering = Arc::new(move |request: Request, _| {
         let result = match request.operation {
@@ -55,7 +55,7 @@ async fn write(holder: &Holder) -> Hlc {
 }
 
 #[tokio::test]
-async fn old_copies_are_not_shown_and_new_values_are_later() {
+async fn flush_hides_old_copies_and_new_writes_get_later_timestamps() {
     let holder = among_peers_with(ahead_by(0)).await;
     let replica = &holder.parts.replica;
     let hashes = || [b"key", b"new"].map(|key| replica.own_copy(&Bytes::from_static(key)).unwrap().hash);
@@ -74,9 +74,9 @@ async fn old_copies_are_not_shown_and_new_values_are_later() {
     assert_eq!(count().await.unwrap(), 1);
 }
 
-/// The leader has not been told, and would count on from what is about to go.
+/// The leader does not know of the flush, and would increment a value that is about to be deleted.
 #[tokio::test]
-async fn a_holder_lets_no_leader_read_between_the_two_messages_of_a_flush() {
+async fn replica_delays_leader_reads_between_the_two_phases_of_a_flush() {
     let holder = among_peers_with(ahead_by(0)).await;
     holder.ask(Operation::AnnounceFlush(AnnounceFlush { id: 7, database: Some(0) })).await;
     let keys = vec![(Bytes::from_static(b"key"), 0)];
@@ -95,7 +95,7 @@ async fn a_holder_lets_no_leader_read_between_the_two_messages_of_a_flush() {
 }
 
 #[tokio::test]
-async fn a_flush_that_too_few_answer_hides_nothing_and_holds_nothing_up() {
+async fn flush_without_a_quorum_hides_and_blocks_nothing() {
     let holder = with_peers_that(Arc::new(|request, node| {
         let result = match request.operation {
             Some(Operation::AnnounceFlush(_)) => reply::Result::Failure(Failure::default()),
@@ -110,18 +110,18 @@ async fn a_flush_that_too_few_answer_hides_nothing_and_holds_nothing_up() {
     assert!(replica.announced_flushes().wait(keys.iter()).now_or_never().is_some());
 }
 
-/// As after a restart: it cannot tell what has been read meanwhile.
+/// For example after a restart: the node cannot know which reads it has served since the announcement.
 #[tokio::test]
-async fn a_node_that_has_missed_the_announcement_flushes_and_does_not_count() {
+async fn node_that_missed_the_announcement_flushes_but_does_not_acknowledge() {
     let holder = among_peers_with(ahead_by(0)).await;
     let flushed = holder.ask(Operation::Flush(Flush { id: 7, until: vec![ahead_by(1).0] })).await;
     assert!(matches!(flushed, reply::Result::Failure(_)), "{flushed:?}");
     assert!(!is_there(&holder).await);
 }
 
-/// The clock of a node that has not heard of a flush may be behind it.
+/// The clock of a node that has missed a flush may be behind the flush's timestamp.
 #[tokio::test]
-async fn a_write_is_later_than_a_flush_that_its_other_holders_tell_of() {
+async fn write_is_timestamped_after_a_flush_that_other_replicas_report() {
     let parts: Arc<OnceLock<Arc<NodeParts>>> = Arc::default();
     let told = parts.clone();
     let answering: Answering = Arc::new(move |_, _| {
@@ -138,9 +138,9 @@ async fn a_write_is_later_than_a_flush_that_its_other_holders_tell_of() {
     assert!(write(&holder).await > ahead_by(AHEAD_MS));
 }
 
-/// The leader alone has not heard of a flush, which came between what it has read and what it writes.
+/// A flush happens between the transaction's read and its write, and only the leader does not know of it.
 #[tokio::test]
-async fn what_a_transaction_writes_is_as_old_as_what_it_has_read() {
+async fn transaction_that_read_before_a_flush_is_timestamped_before_it() {
     let (parts, asked_at): (Arc<OnceLock<Arc<NodeParts>>>, Arc<AtomicU64>) = Default::default();
     let (reading, asked) = (parts.clone(), asked_at.clone());
     let answering: Answering = Arc::new(move |request: Request, node| {
@@ -154,7 +154,7 @@ async fn what_a_transaction_writes_is_as_old_as_what_it_has_read() {
             Some((Message::AcceptIf(..), _)) => reply::Result::Ballot(Answer::Differs.encode()),
             Some((Message::Read { .. }, now)) => {
                 asked.store(now, SeqCst);
-                // The answer takes its time.
+                // The response is slow, so the leader's clock advances.
                 let replica = &reading.get().unwrap().replica;
                 replica.observe(replica.now().plus_ms(AHEAD_MS));
                 answer(&request, node)
@@ -173,15 +173,15 @@ async fn what_a_transaction_writes_is_as_old_as_what_it_has_read() {
         holder.coordinator.get(key.clone(), Consistency::default()).await.unwrap().visible(NOW_MS).is_some()
     };
     assert!(shown().await);
-    // Those who were asked have passed that time before they were told of the flush.
+    // The queried replicas' clocks had passed that time before they learned of the flush.
     let flushed = Hlc(asked_at.load(SeqCst)).plus_ms(1);
     holder.parts.replica.flush(&[flushed.0]).await.unwrap();
     assert!(!shown().await);
 }
 
-/// What is replaced may be of a clock that is ahead.
+/// The value that is replaced may come from a clock that is ahead.
 #[tokio::test]
-async fn a_flush_is_later_than_what_was_proposed_before() {
+async fn flush_is_timestamped_after_earlier_proposals() {
     let proposed: Arc<Mutex<Vec<(Hlc, Hlc)>>> = Arc::default();
     let noted = proposed.clone();
     let answering: Answering = Arc::new(move |request: Request, node| {
@@ -211,7 +211,7 @@ async fn a_flush_is_later_than_what_was_proposed_before() {
 }
 
 #[tokio::test]
-async fn the_clock_of_a_holder_passes_that_of_a_leader() {
+async fn replica_clock_advances_past_the_leader_clock() {
     let holder = with_peers_that(Arc::new(|request, node| {
         let result = answer(&request, node);
         Box::pin(async { result })
@@ -225,7 +225,7 @@ async fn the_clock_of_a_holder_passes_that_of_a_leader() {
 }
 
 #[tokio::test]
-async fn another_database_stays() {
+async fn flush_leaves_other_databases_unchanged() {
     let holder = among_peers_with(ahead_by(0)).await;
     assert!(holder.coordinator.flush(Database::numbered(1)).await.unwrap());
     assert!(is_there(&holder).await);

@@ -1,4 +1,4 @@
-//! A holder whose disk is full.
+//! A replica whose disk is full.
 
 use super::late::{Answering, answer, with_peers_that};
 use super::{Holder, TIMEOUT, object, value};
@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// It is seen after a moment.
+/// Fills the disk, and waits until the node has detected that.
 pub(super) async fn fill(holder: &Holder) {
     holder.engine.memory.set_disk(DiskSpace { bytes_free: 64 << 20, bytes_total: 1 << 40 });
     while !holder.parts.replica.committer().is_disk_full() {
@@ -20,7 +20,7 @@ pub(super) async fn fill(holder: &Holder) {
 }
 
 #[tokio::test]
-async fn the_next_holder_keeps_its_lines() {
+async fn next_replica_takes_over_the_wait_queues() {
     let waits: Arc<Mutex<Vec<Bytes>>> = Arc::default();
     let told = waits.clone();
     let answering: Answering = Arc::new(move |request: Request, node| {
@@ -46,9 +46,9 @@ async fn the_next_holder_keeps_its_lines() {
     assert_eq!(*waits.lock(), [key]);
 }
 
-/// Else its keys could not be read here until there is room.
+/// Otherwise the batch's keys could not be read on this node until space is freed.
 #[tokio::test]
-async fn what_was_accepted_in_time_becomes_part_of_the_data() {
+async fn batch_accepted_before_the_disk_filled_is_applied() {
     let holder = with_peers_that(Arc::new(|request, node| {
         let result = answer(&request, node);
         Box::pin(async { result })

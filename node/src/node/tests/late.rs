@@ -1,5 +1,5 @@
-//! What goes on behind the answer to a client is under way until the last peer has answered: deleted keys are not removed before, since
-//! it could bring them back.
+//! Work that continues after the reply to a client counts as in flight until the last peer has responded. Tombstones are not
+//! collected before that, because the work could resurrect deleted keys.
 
 use super::{Holder, TIMEOUT, is_stored, object};
 use crate::net::{BoxedIo, Connector};
@@ -23,7 +23,7 @@ use uuid::Uuid;
 
 const HEARTBEAT: Duration = Duration::from_millis(100);
 
-/// What a peer answers to a request, by its number.
+/// Returns a mock peer's response, given the request and the peer's number.
 pub(super) type Answering = Arc<dyn Fn(Request, u128) -> BoxFuture<'static, reply::Result> + Send + Sync>;
 
 pub(super) fn peers(hello: Hello, answering: Answering) -> Connector {
@@ -69,8 +69,8 @@ async fn speak(io: DuplexStream, node: u128, hello: Hello, answering: Answering)
     }
 }
 
-/// The answer of one that has nothing, and accepts every batch. One of them makes no promises, so that a leader hears of what this holder
-/// has accepted.
+/// Returns the response of a peer that has no data and accepts every batch. Peer 3 makes no promises, so that a leader's quorum
+/// must include this replica, and the leader learns of the batch that it has accepted.
 pub(super) fn answer(request: &Request, from: u128) -> reply::Result {
     let nothing = found::Object { at: 0, object: Bytes::new() };
     match &request.operation {
@@ -85,7 +85,7 @@ pub(super) fn answer(request: &Request, from: u128) -> reply::Result {
     }
 }
 
-/// A holder that has the key, and is connected to peers that need a permit for each answer.
+/// Returns a replica that stores `key`, connected to peers that need a permit for each response.
 pub(super) async fn with_peers() -> (Holder, Arc<Semaphore>) {
     let answers = Arc::new(Semaphore::new(0));
     let permits = answers.clone();
@@ -99,17 +99,17 @@ pub(super) async fn with_peers() -> (Holder, Arc<Semaphore>) {
     (with_peers_that(Arc::new(answering)).await, answers)
 }
 
-/// A holder that has the key, and is connected to peers of an earlier release that answer so.
+/// Returns a replica that stores `key`, connected to peers of an earlier release that respond with `answering`.
 pub(super) async fn with_peers_that(answering: Answering) -> Holder {
     with_peers_of(Hello::default(), answering).await
 }
 
-/// The same with peers that say this of themselves.
+/// Returns a replica that stores `key`, connected to peers that introduce themselves with `hello` and respond with `answering`.
 pub(super) async fn with_peers_of(hello: Hello, answering: Answering) -> Holder {
     connected(Holder::start(peers(hello, answering)).await).await
 }
 
-/// Stores the key, and waits until the holder is connected to its peers.
+/// Stores `key`, and waits until the replica is connected to its peers.
 pub(super) async fn connected(holder: Holder) -> Holder {
     let parts = &holder.parts;
     let (key, epoch) = (b"key", holder.view.epoch());
@@ -126,7 +126,7 @@ pub(super) async fn connected(holder: Holder) -> Holder {
     holder
 }
 
-/// Something is under way until one more answer is given.
+/// Asserts that work stays in flight until one more response arrives.
 async fn ends_with_one_more(holder: &Holder, answers: &Semaphore) {
     let mut ended = Box::pin(holder.parts.replica.grace_period().passed());
     assert!(timeout(Duration::from_millis(300), &mut ended).await.is_err(), "a peer has yet to answer");
@@ -135,9 +135,9 @@ async fn ends_with_one_more(holder: &Holder, answers: &Semaphore) {
 }
 
 #[tokio::test]
-async fn a_repair_is_under_way_until_it_is_answered() {
+async fn read_repair_is_in_flight_until_it_is_acknowledged() {
     let (holder, answers) = with_peers().await;
-    // For the read, and for a majority to have the value.
+    // One response for the read, and one for the repair that gives a majority the value.
     answers.add_permits(2);
     let read = holder.coordinator.get(Bytes::from_static(b"key"), Consistency::default());
     assert_eq!(timeout(TIMEOUT, read).await.unwrap().unwrap().encode(), object(&["value"]));
@@ -145,9 +145,9 @@ async fn a_repair_is_under_way_until_it_is_answered() {
 }
 
 #[tokio::test]
-async fn a_read_is_under_way_until_the_last_replica_has_answered() {
+async fn read_is_in_flight_until_the_last_replica_has_responded() {
     let (holder, answers) = with_peers().await;
-    // Nothing is repaired: what is read is nothing.
+    // The key does not exist, so there is no read repair.
     let mut read = Box::pin(holder.coordinator.get(Bytes::from_static(b"other"), Consistency::default()));
     assert!(timeout(Duration::from_millis(300), &mut read).await.is_err(), "the other replica is asked as well");
     answers.add_permits(1);
@@ -156,7 +156,7 @@ async fn a_read_is_under_way_until_the_last_replica_has_answered() {
 }
 
 #[tokio::test]
-async fn a_write_is_under_way_until_the_last_replica_has_answered() {
+async fn write_is_in_flight_until_the_last_replica_has_responded() {
     let (holder, answers) = with_peers().await;
     answers.add_permits(1);
     let write = Write {
@@ -169,9 +169,9 @@ async fn a_write_is_under_way_until_the_last_replica_has_answered() {
     ends_with_one_more(&holder, &answers).await;
 }
 
-/// Two clients subscribe at the same moment, and what their node says of the first arrives last.
+/// Two clients subscribe at the same time, and their node's announcement of the first arrives last.
 #[tokio::test]
-async fn an_announcement_that_is_overtaken_makes_no_client_deaf() {
+async fn reordered_announcements_lose_no_subscription() {
     let announced = Arc::new(Mutex::new(Vec::new()));
     let heard = announced.clone();
     let answering = move |request: Request, from| {
@@ -201,9 +201,9 @@ async fn an_announcement_that_is_overtaken_makes_no_client_deaf() {
     assert_eq!(other.parts.broker.events.messages(&events).len(), 2);
 }
 
-/// Else a key that is written right after `CLIENT TRACKING ON BCAST` would stay in the client's cache.
+/// Otherwise a key that is written right after `CLIENT TRACKING ON BCAST` would stay in the client's cache.
 #[tokio::test]
-async fn holders_know_who_keeps_copies_once_that_is_announced() {
+async fn replicas_know_of_tracking_clients_after_the_announcement() {
     let asked = Arc::new(Mutex::new(Vec::new()));
     let noted = asked.clone();
     let answering = move |request: Request, from| {

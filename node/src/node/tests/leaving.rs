@@ -1,4 +1,4 @@
-//! A node on its way out.
+//! A node that is leaving the ring.
 
 use super::{Holder, TIMEOUT, is_stored, object};
 use crate::config::Limits;
@@ -11,12 +11,12 @@ use dynamo::ring::{MemberState, to_json};
 use std::time::Duration;
 use uuid::Uuid;
 
-/// It would take along what a client was told is stored.
+/// Otherwise an acknowledged write would disappear with the node.
 #[tokio::test]
-async fn a_node_does_not_go_while_it_takes_a_hint() {
+async fn node_does_not_retire_while_it_is_storing_a_hint() {
     let holder = Holder::start(net::tcp_connector()).await;
     let parts = &holder.parts;
-    // As for each frame of a peer.
+    // The peer server does this for each frame.
     let operation = parts.replica.begin_operation();
     let everything = parts.replica.committer().reserve(Limits::default().commit_queue_bytes_max).await.unwrap();
     let hint = Hint { incarnation: uuid_bytes(Uuid::from_u128(2)), object: object(&["value"]) };

@@ -1,4 +1,4 @@
-//! One holder of keys, on an engine that tests hold up. Other holders are as tests have them.
+//! Tests of a single replica, on an engine that the test can block. The other replicas are mocks.
 
 mod batch;
 mod collect;
@@ -36,23 +36,23 @@ use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// What the clock of the holder always says.
+/// The replica's wall clock, which never advances.
 const NOW_MS: u64 = 1_000_000;
 
-/// An engine that a test holds up.
+/// An engine whose commits and reads block while a test holds their locks.
 #[derive(Default)]
 struct HeldUp {
     memory: MemoryEngine,
     commits: Mutex<()>,
-    /// Reads of this key.
+    /// Blocks reads of `key`.
     gets: Mutex<()>,
     key: Mutex<Bytes>,
-    /// Whether a read of the key has begun.
+    /// Whether a read of `key` has started.
     is_key_read: AtomicBool,
 }
 
 impl HeldUp {
-    /// Blocks until another thread has begun to read the key.
+    /// Blocks until another thread has started to read `key`.
     fn wait_for_get(&self) {
         let began = Instant::now();
         while !self.is_key_read.load(Ordering::Acquire) {
@@ -89,7 +89,7 @@ impl Engine for HeldUp {
     }
 }
 
-/// One of three holders.
+/// The node under test: one of three replicas.
 struct Holder {
     engine: Arc<HeldUp>,
     coordinator: Coordinator,
@@ -129,12 +129,12 @@ impl Holder {
         Self { engine, coordinator, parts, view: RingView::new(ring).unwrap() }
     }
 
-    /// A key whose hash slot this node leads.
+    /// Returns a key whose hash slot this node leads.
     fn led_key(&self) -> &'static str {
         self.led_keys().next().unwrap()
     }
 
-    /// Some of them, each of another slot.
+    /// Returns keys whose hash slots this node leads, each in a different slot.
     fn led_keys(&self) -> impl Iterator<Item = &'static str> {
         let leads = |key: &&'static str| {
             let placement = self.view.placement(self.view.partition(self.view.token(key.as_bytes())));
@@ -143,12 +143,12 @@ impl Holder {
         ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j", "k", "l"].into_iter().filter(leads)
     }
 
-    /// From now on the other two hold everything.
+    /// Installs a ring in which the other two nodes store all partitions.
     async fn move_away(&self) {
         self.move_away_at(self.view.ring().level).await;
     }
 
-    /// The same, at a data level.
+    /// Installs a ring at data level `level` in which the other two nodes store all partitions.
     async fn move_away_at(&self, level: u32) {
         let mut ring = self.view.ring().clone();
         ring.level = level;
@@ -160,7 +160,7 @@ impl Holder {
         self.parts.ring.install(SignedRing::unsigned(to_json(&ring)), || {}).await.unwrap();
     }
 
-    /// From now on writes go on without a majority.
+    /// Installs a ring with sloppy quorums, so that writes succeed without a majority.
     async fn allow_fallbacks(&self) {
         let mut ring = self.view.ring().clone();
         ring.epoch += 1;
@@ -168,7 +168,7 @@ impl Holder {
         self.parts.ring.install(SignedRing::unsigned(to_json(&ring)), || {}).await.unwrap();
     }
 
-    /// From now on the lists of all partitions are being replaced, by ones of the same members.
+    /// Installs a ring in which all partitions are moving to new preference lists with the same members.
     async fn begin_to_move(&self) {
         let mut ring = self.view.ring().clone();
         ring.epoch += 1;
@@ -180,18 +180,18 @@ impl Holder {
         self.parts.ring.install(SignedRing::unsigned(to_json(&ring)), || {}).await.unwrap();
     }
 
-    /// Returns once a commit has failed, and what it wrote is taken back.
+    /// Waits until a commit has failed and its writes have been rolled back.
     async fn taken_back(&self) {
         until("no commit fails", || self.parts.replica.failed_commits() > 0).await;
         tokio::time::timeout(TIMEOUT, self.parts.replica.after_failures()).await.unwrap();
     }
 
-    /// What a peer is answered, without waiting for it.
+    /// Sends a request as a peer would, and returns a future for the response.
     fn ask(&self, operation: Operation) -> impl Future<Output = reply::Result> + Unpin + use<> {
         self.ask_about("", operation)
     }
 
-    /// The same about a key.
+    /// Sends a request about `key` as a peer would.
     fn ask_about(
         &self,
         key: &'static str,
@@ -206,7 +206,7 @@ impl Holder {
         })
     }
 
-    /// The same of any request.
+    /// Sends an arbitrary request as a peer would.
     fn send(&self, request: Request) -> impl Future<Output = reply::Result> + Unpin + use<> {
         let coordinator = Arc::new(self.coordinator.clone());
         Box::pin(async move {
@@ -217,12 +217,12 @@ impl Holder {
         })
     }
 
-    /// A batch is accepted that gives all keys, which are of one slot, the last of these values. Those before it had the others.
+    /// Accepts a batch that sets `keys`, which share a slot, to the last of `values`. The other values are the keys' history.
     async fn accept(&self, keys: &[&'static str], values: &[&'static str]) -> BatchId {
         self.accept_object(keys, values.len() as u64, object(values)).await
     }
 
-    /// A batch is accepted that gives all keys, which are of one slot, this object.
+    /// Accepts a batch that sets `keys`, which share a slot, to `object`.
     async fn accept_object(&self, keys: &[&'static str], number: u64, object: Bytes) -> BatchId {
         let ballot_number = ballot_number(number);
         let id = BatchId { ballot: ballot_number, number: 1 };
@@ -241,7 +241,7 @@ impl Holder {
         id
     }
 
-    /// A peer reads what is here of keys.
+    /// Reads the local values of `keys` as a peer would.
     fn read(&self, keys: &[&'static str]) -> impl Future<Output = Vec<Bytes>> + Unpin + use<> {
         let item = |key: &&'static str| read::Item {
             key: Bytes::from_static(key.as_bytes()),
@@ -270,7 +270,7 @@ fn ballot_number(counter: u64) -> BallotNumber {
     BallotNumber { counter, actor: Actor::of_transactions(9, counter) }
 }
 
-/// An object that was given these values one after the other, by a transaction each.
+/// Returns an object to which one transaction after another has written these values.
 fn object(values: &[&'static str]) -> Bytes {
     let written = (1..).zip(values).fold(Object::default(), |object, (number, value)| {
         with_value(&object, ballot_number(number).actor, Hlc::from_wall(number), value)

@@ -1,5 +1,5 @@
-//! A hash slot that moves to other nodes while they accept what its leader has proposed, and their answers get lost. The leader finds out what
-//! became of it, so that no increment counts twice and no client is told that it may have.
+//! A hash slot moves to other nodes while they are accepting its leader's proposal, and their responses are lost. The leader must
+//! determine the outcome, so that no increment is applied twice and no client gets an uncertain result.
 
 use super::TIMEOUT;
 use super::late::{Answering, with_peers_that};
@@ -12,14 +12,14 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use tokio::sync::Notify;
 
-/// What the other holders answer to a transaction that they lead.
+/// The result that the other replicas return for a transaction that they lead.
 const OF_NEW_LEADER: i64 = 100;
 
 #[derive(Default)]
 struct Others {
     /// Whether they accept the first batch before the slot moves.
     accept: bool,
-    /// The batch accepted last.
+    /// The last accepted batch.
     accepted: Mutex<Option<Proposal>>,
     proposed: Notify,
     moved: Notify,
@@ -71,7 +71,7 @@ impl Others {
     }
 }
 
-/// Increments a counter that this node leads, and has its slot move meanwhile.
+/// Increments a counter whose slot this node leads, and moves the slot meanwhile.
 async fn increment(accept: bool) -> Outcome {
     let others = Arc::new(Others { accept, ..Others::default() });
     let holder = with_peers_that(others.answering()).await;
@@ -90,11 +90,11 @@ async fn increment(accept: bool) -> Outcome {
 }
 
 #[tokio::test]
-async fn a_client_is_answered_what_has_taken_place() {
+async fn client_gets_the_result_of_a_batch_that_committed() {
     assert_eq!(increment(true).await, Outcome::Number(1));
 }
 
 #[tokio::test]
-async fn what_has_not_taken_place_is_left_to_the_new_leader() {
+async fn uncommitted_batch_is_retried_by_new_leader() {
     assert_eq!(increment(false).await, Outcome::Number(OF_NEW_LEADER));
 }

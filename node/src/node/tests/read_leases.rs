@@ -1,4 +1,4 @@
-//! Reading alone by a lease of another holder, and writes that wait for the node that does. See `replica::read_leases`.
+//! Local reads under a lease from another replica, and writes that wait for the lease holder. See `replica::read_leases`.
 
 use super::late::{Answering, answer, connected, peers};
 use super::{Holder, TIMEOUT, ballot, is_stored, object, until};
@@ -21,19 +21,20 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// The holder that reads alone, besides the one that is tested.
+/// The other replica that reads under a lease, besides the one under test.
 const READER: u64 = 3;
-/// How long a reader relies on a lease. The grantor heeds it for longer.
+/// How long a reader relies on a lease. The grantor honours it for longer.
 const RELIED_ON: Duration = Duration::from_millis(300);
 
-/// What the peers of a holder were asked for.
+/// The requests that the replica's peers have received.
 type Asked = Arc<Mutex<Vec<Operation>>>;
 
 fn hello() -> Hello {
     Hello { grants_read_leases: true, ..Hello::default() }
 }
 
-/// A holder that commits in a task. A paused clock would jump while a test waits for a committer's thread.
+/// Returns a replica that commits in a task. With a committer thread, the paused clock would jump ahead while the test waits for
+/// it.
 async fn with_peers_of(hello: Hello, answering: Answering) -> Holder {
     let resources = |engine: Arc<dyn Engine>, limits: &Limits| {
         let (overlays, actor_ids) = (overlays(limits), ActorIds::open(engine.clone(), 1).unwrap());
@@ -54,7 +55,7 @@ async fn with_peers_of(hello: Hello, answering: Answering) -> Holder {
     connected(Holder::start_with(peers(hello, answering), resources).await).await
 }
 
-/// A holder whose peers have the same, and grant it leases. One of them reads by a lease of the other.
+/// Returns a replica whose peers have the same data and grant it leases. One peer reads under a lease from the other.
 async fn with_leases() -> (Holder, Asked) {
     let asked = Asked::default();
     let noted = asked.clone();
@@ -72,7 +73,7 @@ async fn with_leases() -> (Holder, Asked) {
     (with_peers_of(hello(), answering).await, asked)
 }
 
-/// The answer to a read, or for a lease, of one that has the same.
+/// Returns the response to a read or lease request from a peer that has the same data.
 fn all_the_same(operation: &Operation) -> Option<reply::Result> {
     match operation {
         Operation::Read(_) => Some(reply::Result::Found(Found::default())),
@@ -81,7 +82,8 @@ fn all_the_same(operation: &Operation) -> Option<reply::Result> {
     }
 }
 
-/// A holder whose peers have the same, grant it leases, and take batches. Writes come to them once they `arrive`.
+/// Returns a replica whose peers have the same data, grant it leases, and accept batches. Plain writes reach them only after
+/// `arrive` is set.
 async fn with_slow_writes() -> (Holder, Asked, watch::Sender<bool>) {
     let (asked, (arrive, arrived)) = (Asked::default(), watch::channel(false));
     let noted = asked.clone();
@@ -99,7 +101,7 @@ async fn with_slow_writes() -> (Holder, Asked, watch::Sender<bool>) {
     (with_peers_of(hello(), answering).await, asked, arrive)
 }
 
-/// Whether the holder reads a key without another one.
+/// Returns whether the replica reads a key without querying another replica.
 async fn reads_alone(holder: &Holder, key: &'static str, asked: &Asked) -> bool {
     asks_none(holder, key, Consistency::default(), asked).await
 }
@@ -111,7 +113,7 @@ async fn asks_none(holder: &Holder, key: &'static str, options: Consistency, ask
     reads() == before
 }
 
-/// Reads a key until the holder does so alone, which it does not at first.
+/// Reads a key until the replica serves it locally, and asserts that the first read is not local.
 async fn get_lease(holder: &Holder, key: &'static str, asked: &Asked) {
     assert!(!reads_alone(holder, key, asked).await);
     let leased = async {
@@ -122,7 +124,7 @@ async fn get_lease(holder: &Holder, key: &'static str, asked: &Asked) {
     assert!(tokio::time::timeout(TIMEOUT, leased).await.is_ok(), "there is no lease");
 }
 
-/// Another holder that has the same of a key's slot asks for a lease of this one. Returns whether it may read the slot alone.
+/// Requests a lease for another replica that has the same data in the key's slot. Returns whether the lease covers that slot.
 async fn is_leased(holder: &Holder, key: &'static str) -> bool {
     let sum = holder.parts.replica.slot_sum(slot(key.as_bytes()));
     let ReadLease { id, different } = grant_lease(holder, key, sum).await;
@@ -139,7 +141,7 @@ async fn grant_lease(holder: &Holder, key: &'static str, sum: u64) -> ReadLease 
 }
 
 #[tokio::test(start_paused = true)]
-async fn keys_are_read_alone_while_the_lease_holds() {
+async fn keys_are_read_locally_while_the_lease_is_valid() {
     let (holder, asked) = with_leases().await;
     let keys: Vec<_> = holder.led_keys().collect();
     let [key, other, ..] = keys[..] else { panic!("{keys:?}") };
@@ -157,13 +159,13 @@ async fn keys_are_read_alone_while_the_lease_holds() {
     assert!(reads_alone(&holder, other, &asked).await);
     tokio::time::advance(RELIED_ON).await;
     assert!(!reads_alone(&holder, other, &asked).await, "it has run out");
-    // As after a time of overload, in which no renewal was answered in time.
+    // This also happens after an overload, during which no renewal was answered in time.
     get_lease(&holder, key, &asked).await;
     assert!(reads_alone(&holder, other, &asked).await);
 }
 
 #[tokio::test(start_paused = true)]
-async fn there_are_no_leases_while_a_node_of_an_earlier_release_can_be_reached() {
+async fn no_leases_while_a_node_of_an_earlier_release_is_reachable() {
     let asked = Asked::default();
     let noted = asked.clone();
     let answering: Answering = Arc::new(move |request: Request, from| {
@@ -179,9 +181,9 @@ async fn there_are_no_leases_while_a_node_of_an_earlier_release_can_be_reached()
     assert_eq!(grant_lease(&holder, "key", 0).await, ReadLease::default());
 }
 
-/// It takes neither hints nor repairs, so it would go on to show what both others have replaced.
+/// It accepts neither hints nor repairs, so it would keep returning values that both other replicas have replaced.
 #[tokio::test(start_paused = true)]
-async fn a_node_whose_disk_is_full_does_not_read_alone() {
+async fn node_with_a_full_disk_does_not_read_locally() {
     let (holder, asked) = with_leases().await;
     get_lease(&holder, holder.led_key(), &asked).await;
     super::full::fill(&holder).await;
@@ -192,7 +194,7 @@ async fn a_node_whose_disk_is_full_does_not_read_alone() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn writes_wait_for_no_reader_that_has_something_else() {
+async fn writes_do_not_wait_for_a_reader_whose_data_differs() {
     let (holder, _) = with_leases().await;
     let slot = slot(b"key");
     let lease = grant_lease(&holder, "key", 1).await;
@@ -201,7 +203,7 @@ async fn writes_wait_for_no_reader_that_has_something_else() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_write_is_answered_once_the_reader_has_it_or_the_lease_is_revoked() {
+async fn write_is_acknowledged_once_the_reader_has_it_or_the_lease_is_revoked() {
     let (holder, asked) = with_leases().await;
     let payload = Payload::Bytes(Bytes::from_static(b"value"));
     let write = Write { payload, expires_at_ms: None, causality: Causality::Overwrite };
@@ -211,7 +213,7 @@ async fn a_write_is_answered_once_the_reader_has_it_or_the_lease_is_revoked() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn coordinators_are_told_of_readers_or_answered_once_there_are_none() {
+async fn store_reports_lease_holders_or_waits_until_there_are_none() {
     let (holder, asked) = with_leases().await;
     let (key, slot) = (Bytes::from_static(b"key"), slot(b"key"));
     let placement_epoch = holder.view.epoch();
@@ -221,14 +223,14 @@ async fn coordinators_are_told_of_readers_or_answered_once_there_are_none() {
         holder.send(Request { id: 1, key: key.clone(), placement_epoch, knows_readers, operation })
     };
     assert_eq!(store(true, "new").await, reply::Result::Stored(Stored { readers: vec![READER], dated_ahead: 0 }));
-    // An earlier release would count this copy at once.
+    // A coordinator of an earlier release would count this copy without waiting for the lease holder.
     assert_eq!(store(false, "newer").await, reply::Result::Stored(Stored::default()));
     assert!(asked.lock().contains(&Operation::DropLease(slot.into())), "{:?}", asked.lock());
     assert_eq!(store(true, "newest").await, reply::Result::Stored(Stored::default()));
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_others_alone_have_stored_of_a_write_is_not_missed() {
+async fn local_read_does_not_miss_a_write_that_only_other_replicas_stored() {
     let (holder, asked, arrive) = with_slow_writes().await;
     let (coordinator, key) = (holder.coordinator.clone(), holder.led_key());
     get_lease(&holder, key, &asked).await;
@@ -237,7 +239,7 @@ async fn what_others_alone_have_stored_of_a_write_is_not_missed() {
     let write = Write { payload, expires_at_ms: None, causality: Causality::Overwrite };
     let written = tokio::spawn(async move { coordinator.put(key.into(), write, Consistency::default()).await });
     until("its own commit fails", || holder.parts.replica.failed_commits() > 0).await;
-    // The others still have the same. The key itself is not read by a lease while the write is in flight.
+    // The other replicas still have the same data. The key itself is not read under a lease while the write is in flight.
     get_lease(&holder, format!("{{{key}}}neighbour").leak(), &asked).await;
     arrive.send(true).unwrap();
     written.await.unwrap().unwrap();
@@ -245,7 +247,7 @@ async fn what_others_alone_have_stored_of_a_write_is_not_missed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_batch_that_others_are_told_of_first_is_not_missed() {
+async fn local_read_does_not_miss_a_batch_that_other_replicas_apply_first() {
     let (holder, asked, _arrive) = with_slow_writes().await;
     let (coordinator, key) = (holder.coordinator.clone(), holder.led_key());
     let write = move || {
@@ -268,7 +270,7 @@ async fn a_batch_that_others_are_told_of_first_is_not_missed() {
     until("others hear of the second", || told() == 4).await;
     assert!(reads_alone(&holder, key, &asked).await, "it has what it has written");
 
-    // The disk stands still, and the queue in front of it is full.
+    // The disk stalls, and the commit queue is full.
     let committer = holder.parts.replica.committer();
     let full = committer.reserve(usize::MAX).await.unwrap();
     let written = write();
@@ -278,22 +280,22 @@ async fn a_batch_that_others_are_told_of_first_is_not_missed() {
     written.await.unwrap().unwrap();
 }
 
-/// Else it would be decided, and told to others, while the reader goes on to read what was before.
+/// Otherwise the batch could be decided and announced while the lease holder still reads the old value.
 #[tokio::test(start_paused = true)]
-async fn a_batch_is_accepted_once_no_other_holder_reads_its_slot_alone() {
+async fn batch_is_accepted_only_after_other_leases_on_its_slot_are_dropped() {
     let (holder, asked) = with_leases().await;
     let drops = || asked.lock().iter().filter(|asked| matches!(asked, Operation::DropLease(_))).count();
     assert!(is_leased(&holder, "key").await);
     let batch = holder.accept(&["key"], &["value", "new"]).await;
     assert_eq!(drops(), 1);
-    // Both lack it, and it may be decided.
+    // Neither replica has applied the batch, but it may be decided.
     assert!(!is_leased(&holder, "another {key}").await);
     assert!(is_stored(&holder.ask(ballot("key", &Message::Decided(batch))).await));
     assert!(is_leased(&holder, "key").await);
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_epoch_is_told_once_no_lease_of_those_before_holds() {
+async fn epoch_is_reported_only_after_leases_of_earlier_epochs_expire() {
     let (holder, _) = with_leases().await;
     let began = Instant::now();
     holder.move_away().await;

@@ -1,4 +1,5 @@
-//! Writes that several nodes are asked for, one after the other: the first may carry them out when later ones have been answered.
+//! Writes that are retried on another replica. The first replica may still execute them after later writes have been
+//! acknowledged.
 
 use super::late::{Answering, with_peers, with_peers_that};
 use super::{NOW_MS, TIMEOUT, ballot_number, with_value};
@@ -15,7 +16,8 @@ use std::sync::Arc;
 
 const WRITTEN: Hlc = Hlc(7);
 
-/// Has the holders of a key write a value, the first of whom does not say what came of it. Returns what they were asked for.
+/// Forwards a write to the key's replicas, the first of which does not report the outcome. Returns the result and the requests
+/// that they received.
 async fn write(causality: Causality, level: u32) -> (Result<Written, RequestError>, Vec<Coordinate>) {
     let asked = Arc::new(Mutex::new(Vec::new()));
     let noted = asked.clone();
@@ -39,7 +41,7 @@ async fn write(causality: Causality, level: u32) -> (Result<Written, RequestErro
 }
 
 #[tokio::test]
-async fn the_next_node_is_sent_the_same_timestamp() {
+async fn retry_on_the_next_node_has_the_same_timestamp() {
     let (written, asked) = write(Causality::Overwrite, LEVEL_SINGLE_TIMESTAMP).await;
     assert_eq!(written.unwrap().timestamp, WRITTEN);
     let [first, second] = asked.as_slice() else { panic!("{asked:?}") };
@@ -48,7 +50,7 @@ async fn the_next_node_is_sent_the_same_timestamp() {
 }
 
 #[tokio::test]
-async fn at_earlier_data_levels_the_next_node_gives_a_later_timestamp() {
+async fn retry_at_earlier_data_levels_gets_a_later_timestamp() {
     let (written, asked) = write(Causality::Overwrite, LEVEL_SINGLE_TIMESTAMP - 1).await;
     assert_eq!(written.unwrap().timestamp, WRITTEN);
     let [first, second] = asked.as_slice() else { panic!("{asked:?}") };
@@ -56,17 +58,17 @@ async fn at_earlier_data_levels_the_next_node_gives_a_later_timestamp() {
     assert!(second.after == first.until && second.until > second.after, "{second:?}");
 }
 
-/// Its second value would stand beside the first for good.
+/// A retry would create a second sibling that stays next to the first.
 #[tokio::test]
-async fn a_write_with_a_context_is_sent_once() {
+async fn write_with_a_context_is_not_retried() {
     let (written, asked) = write(Causality::Context(Context::default()), LEVEL_SINGLE_TIMESTAMP).await;
     assert!(matches!(written, Err(RequestError::Uncertain(_))), "{written:?}");
     assert_eq!(asked.len(), 1);
 }
 
-/// Else the first node could carry it out after a write that was answered since.
+/// Otherwise the first node could execute it after a write that has been acknowledged since.
 #[tokio::test]
-async fn a_write_gets_no_timestamp_that_an_earlier_node_may_give_it() {
+async fn retry_is_timestamped_after_the_window_of_the_earlier_attempt() {
     let (holder, answers) = with_peers().await;
     answers.add_permits(10_000);
     let [after, until] = [1000, 2000].map(|ahead_ms| Hlc::from_wall(NOW_MS + ahead_ms).0);
@@ -77,7 +79,7 @@ async fn a_write_gets_no_timestamp_that_an_earlier_node_may_give_it() {
 }
 
 #[tokio::test]
-async fn what_comes_late_writes_nothing() {
+async fn overdue_write_is_not_applied() {
     let (holder, answers) = with_peers().await;
     answers.add_permits(10_000);
     let key = holder.led_key();
@@ -93,7 +95,7 @@ async fn what_comes_late_writes_nothing() {
     };
     let change = |by| holder.coordinator.change(key.into(), Change::Increment { by }, Consistency::default());
     assert!(matches!(write(NOW_MS - 1).await, Ok(reply::Result::Overdue(_))), "a plain write");
-    // From now on writes go through the hash slot.
+    // From now on, writes to the key are transactions on its hash slot.
     change(1).await.unwrap();
     assert!(matches!(write(NOW_MS - 1).await, Ok(reply::Result::Overdue(_))), "a transaction");
     assert_eq!(change(1).await.unwrap(), dynamo::object::Outcome::Number(2));
@@ -101,14 +103,15 @@ async fn what_comes_late_writes_nothing() {
     assert_eq!(change(1).await.unwrap(), dynamo::object::Outcome::Number(10));
 }
 
-/// The others have followed a repeated write ahead while this node was away, and have answered a write of the key since.
+/// While this node was down, a retried write advanced the other replicas' clocks, and they have since acknowledged a write to the
+/// key.
 #[tokio::test]
-async fn a_node_that_has_missed_a_value_from_ahead_writes_once_more() {
+async fn node_that_missed_a_future_timestamp_repeats_its_write() {
     let (ahead, stores) = (Hlc::from_wall(NOW_MS + 2000), Arc::new(Mutex::new(0)));
     let counted = stores.clone();
     let holder = with_peers_that(Arc::new(move |_, _| {
         *counted.lock() += 1;
-        // Others go on writing.
+        // Other clients keep writing.
         let dated_ahead = ahead.plus_ms(*counted.lock() / 3).0;
         Box::pin(async move { reply::Result::Stored(Stored { dated_ahead, ..Stored::default() }) })
     }))
@@ -121,7 +124,7 @@ async fn a_node_that_has_missed_a_value_from_ahead_writes_once_more() {
 }
 
 #[tokio::test]
-async fn a_write_that_gives_up_its_transaction_is_written_once_more_too() {
+async fn write_that_falls_back_from_a_transaction_is_repeated_too() {
     let ahead = Hlc::from_wall(NOW_MS + 10_000);
     let holder = with_peers_that(Arc::new(move |request: Request, _| {
         let answer = match request.operation {
@@ -143,7 +146,7 @@ async fn a_write_that_gives_up_its_transaction_is_written_once_more_too() {
 }
 
 #[tokio::test]
-async fn a_holder_tells_only_of_values_that_were_ahead() {
+async fn replica_reports_only_timestamps_that_were_in_the_future() {
     let (holder, _) = with_peers().await;
     let store = async |key, node, ms| {
         let object = with_value(&Object::default(), ballot_number(node).actor, Hlc::from_wall(ms), "value");

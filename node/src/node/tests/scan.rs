@@ -1,4 +1,4 @@
-//! A walk over all keys meets those that a transaction was answered to have written, though they are not stored yet.
+//! A scan returns the keys that an acknowledged transaction has written, even if they are not stored yet.
 
 use super::{Holder, TIMEOUT, ballot, is_stored};
 use crate::net;
@@ -7,7 +7,7 @@ use dynamo::transaction::Message;
 use futures::FutureExt;
 use std::time::Duration;
 
-/// The first page of the partition that has the key, once `meanwhile` has had time to go wrong.
+/// Starts a scan of the key's partition, gives it time to return too early, and then runs `meanwhile`. Returns the first page.
 async fn scanned(holder: &Holder, meanwhile: impl AsyncFnOnce()) -> ScanPage {
     let partition = holder.view.partition(holder.view.token(b"a"));
     let coordinator = holder.coordinator.clone();
@@ -18,7 +18,7 @@ async fn scanned(holder: &Holder, meanwhile: impl AsyncFnOnce()) -> ScanPage {
 }
 
 #[tokio::test]
-async fn it_waits_for_what_is_queued() {
+async fn scan_waits_for_queued_writes() {
     let holder = Holder::start(net::tcp_connector()).await;
     let decided = Message::Decided(holder.accept(&["a"], &["value"]).await);
     let commits = holder.engine.commits.lock();
@@ -28,7 +28,7 @@ async fn it_waits_for_what_is_queued() {
 }
 
 #[tokio::test]
-async fn it_waits_for_what_is_undecided() {
+async fn scan_waits_for_undecided_transactions() {
     let holder = Holder::start(net::tcp_connector()).await;
     let decided = Message::Decided(holder.accept(&["a"], &["value"]).await);
     let decide = async || assert!(is_stored(&holder.ask(ballot("a", &decided)).await));

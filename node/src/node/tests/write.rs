@@ -1,4 +1,5 @@
-//! A plain write of a key that a transaction has written, or may have: what was answered last is what stays, whatever the clocks say.
+//! A plain write to a key that a transaction has written, or may have written: the last acknowledged write wins, regardless of
+//! the clocks.
 
 use super::late::with_peers;
 use super::{Holder, NOW_MS, TIMEOUT, ballot, ballot_number, is_stored, value, with_value};
@@ -12,8 +13,8 @@ use dynamo::object::{Object, Payload};
 use dynamo::transaction::Message;
 use futures::FutureExt;
 
-/// A holder whose peers agree to everything, a key whose hash slot it leads, and a batch that it has accepted. The batch gives the key a
-/// value of a clock that is so far ahead.
+/// Returns a replica whose peers accept everything, a key whose hash slot it leads, and the message that decides a batch that it
+/// has accepted. The batch gives the key a value whose timestamp is `ahead_ms` in the future.
 async fn with_accepted(ahead_ms: u64) -> (Holder, &'static str, Message) {
     let (holder, answers) = with_peers().await;
     answers.add_permits(10_000);
@@ -39,7 +40,7 @@ async fn read(holder: &Holder, key: &'static str) -> Bytes {
 }
 
 #[tokio::test]
-async fn it_replaces_what_is_undecided() {
+async fn plain_write_replaces_an_undecided_value() {
     let (holder, key, decided) = with_accepted(30_000).await;
     tokio::time::timeout(TIMEOUT, put(&holder, key)).await.unwrap().unwrap();
     assert!(is_stored(&holder.ask(ballot(key, &decided)).await));
@@ -47,12 +48,12 @@ async fn it_replaces_what_is_undecided() {
 }
 
 #[tokio::test]
-async fn it_does_not_miss_what_is_taken_back_meanwhile() {
+async fn plain_write_does_not_miss_a_value_that_is_rolled_back_meanwhile() {
     let (holder, key, decided) = with_accepted(120_000).await;
     let commits = holder.engine.commits.lock();
     holder.engine.memory.fail_commits(1);
     assert!(holder.ask(ballot(key, &decided)).now_or_never().is_some_and(|answer| is_stored(&answer)));
-    // The write has looked for undecided transactions, and waits for room in the queue.
+    // The write has checked for undecided transactions, and waits for space in the commit queue.
     let committer = holder.parts.replica.committer();
     let free = holder.coordinator.limits().commit_queue_bytes_max - committer.queued_bytes();
     let full = committer.reserve(free).now_or_never().unwrap().unwrap();
@@ -66,9 +67,9 @@ async fn it_does_not_miss_what_is_taken_back_meanwhile() {
     assert_eq!(read(&holder, key).await, "new");
 }
 
-/// Where fallbacks stand in, it is written though too few holders can decide what is undecided.
+/// With a sloppy quorum, the write succeeds although too few replicas are up to decide the pending batch.
 #[tokio::test]
-async fn it_stays_if_what_was_undecided_is_decided_later() {
+async fn plain_write_wins_over_a_batch_that_is_decided_later() {
     let (holder, key, decided) = with_accepted(30_000).await;
     let (token, epoch) = (holder.view.token(key.as_bytes()), holder.view.epoch());
     let written = holder
@@ -81,9 +82,9 @@ async fn it_stays_if_what_was_undecided_is_decided_later() {
     assert_eq!(read(&holder, key).await, "new");
 }
 
-/// A key that was deleted and removed everywhere is proposed again by a leader that takes over.
+/// A new leader proposes a key again that has been deleted and garbage-collected everywhere.
 #[tokio::test]
-async fn it_goes_on_beside_a_proposal_that_holds_nothing_of_the_key() {
+async fn plain_write_succeeds_despite_a_proposal_with_an_empty_object() {
     let holder = Holder::start(net::tcp_connector()).await;
     holder.accept_object(&["a"], 1, Bytes::new()).await;
     let (token, epoch) = (holder.view.token(b"a"), holder.view.epoch());
