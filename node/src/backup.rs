@@ -1,4 +1,5 @@
-//! `annulus-node backup`, `restore` and `backups`: programs that end, and speak to a cluster as its guests.
+//! `annulus-node backup`, `restore` and `backups`: command-line tools that connect to a cluster without being members (see
+//! `guest.rs`).
 
 use crate::serve::stop_signal;
 use annulus_backup::{
@@ -19,33 +20,35 @@ use std::sync::Arc;
 use std::time::Duration;
 use uuid::Uuid;
 
-/// Most bytes of a message, so that the report fits where Kubernetes takes it.
+/// Maximum length of the report's message in bytes, so that the report fits in a Kubernetes termination message.
 const MESSAGE_BYTES_MAX: usize = 3000;
 
 /// Flags of `backup`.
 #[derive(clap::Args)]
 pub struct Backup {
-    /// Folder of the backups: file:///FOLDER, s3://BUCKET/FOLDER, gs://BUCKET/FOLDER or az://CONTAINER/FOLDER. Credentials and
-    /// endpoint come from the environment, such as AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_ENDPOINT.
+    /// Backup directory: file:///FOLDER, s3://BUCKET/FOLDER, gs://BUCKET/FOLDER or az://CONTAINER/FOLDER. Credentials and the
+    /// endpoint are read from environment variables, such as AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_ENDPOINT.
     #[arg(long, value_name = "URL")]
     to: String,
-    /// Name of this backup; absent: the time. One that was interrupted is gone on with.
+    /// Backup name. An interrupted backup with this name is resumed. Default: the current time.
     #[arg(long)]
     name: Option<String>,
-    /// Who makes it, such as a Job: a complete backup of this name then counts as made if it was made by the same.
+    /// Run ID, such as the UID of a Job. If this run has already completed a backup with this name, the command succeeds instead
+    /// of rejecting the name.
     #[arg(long, value_name = "ID")]
     run: Option<String>,
-    /// How many backups of this cluster are kept, this one included. Older ones are removed once this one is complete, unless newer ones
-    /// may lack data that they have. Absent: all.
+    /// Number of this cluster's backups to retain, including this one. Older backups are deleted when this one is complete,
+    /// unless they may contain data that newer ones lack. Default: all.
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..))]
     keep: Option<u32>,
-    /// Keeps the last backup of each day besides, of so many days that have one.
+    /// Also retain the last backup of each day, for this many days. Days without a backup do not count.
     #[arg(long, value_name = "DAYS", value_parser = clap::value_parser!(u32).range(1..))]
     keep_days: Option<u32>,
-    /// Data of the cluster was lost, and is not restored yet. A restore of the latest backup passes over this one.
+    /// Mark the backup as taken after a data loss that has not been repaired yet. A restore of the latest backup skips marked
+    /// backups.
     #[arg(long, env = "ANNULUS_AFTER_LOSS")]
     after_loss: bool,
-    /// Most bytes that are read in a second; absent: as fast as nodes copy data among themselves.
+    /// Maximum read rate in bytes per second. Default: the cluster's rate limit for rebalancing.
     #[arg(long, value_name = "BYTES", value_parser = clap::value_parser!(u64).range(1..))]
     limit: Option<u64>,
     #[command(flatten)]
@@ -55,24 +58,28 @@ pub struct Backup {
 /// Flags of `restore`.
 #[derive(clap::Args)]
 pub struct Restore {
-    /// A backup, a folder of backups (its newest, also as FOLDER/latest), or a file of a Redis that ends in .rdb.
+    /// URL of a backup, of a Redis RDB file whose name ends in .rdb, or of a backup directory. For FOLDER or FOLDER/latest, the
+    /// latest backup in the directory is restored.
     #[arg(long, value_name = "URL")]
     from: String,
-    /// Only keys that match this pattern, such as 'cart:*'. They replace those that are there, and the cluster need not be empty.
+    /// Restore only the keys that match this pattern, such as 'cart:*'. They replace existing keys, and the cluster does not have
+    /// to be empty.
     #[arg(long, value_name = "PATTERN")]
     keys: Option<String>,
-    /// Only keys that the cluster does not have, so that nothing is replaced. It need not be empty. Keys that were deleted since the
-    /// backup come back.
+    /// Restore only the keys that the cluster does not have, including keys that were deleted since the backup. No key is
+    /// replaced, and the cluster does not have to be empty.
     #[arg(long)]
     only_missing: bool,
-    /// Removes what a restore of another backup has written and not completed. All keys go: no client may have written any.
+    /// Discard the data from an incomplete restore of another backup. All existing keys are deleted or replaced, so use this only
+    /// if no client has written to the cluster.
     #[arg(long, env = "ANNULUS_RESTORE_ANEW", conflicts_with_all = ["keys", "only_missing"])]
     anew: bool,
-    /// Goes on with each newer backup of the same cluster, and deletes what it lacks: add --anew, and keep clients out. To take over, end it,
-    /// and restore without this.
+    /// Run as a standby: continuously restore each newer backup of the same cluster, and delete the keys that it does not
+    /// contain. Requires --anew, and clients must stay disconnected. To promote the standby, stop this command and run it again
+    /// without --follow.
     #[arg(long, conflicts_with_all = ["keys", "only_missing"])]
     follow: bool,
-    /// Longest value that the cluster takes, in bytes.
+    /// Maximum value size that the cluster accepts, in bytes.
     #[arg(long, env = "ANNULUS_VALUE_BYTES_MAX", default_value_t = Limits::default().value_bytes_max)]
     value_bytes_max: usize,
     #[command(flatten)]
@@ -82,38 +89,38 @@ pub struct Restore {
 /// Flags of `backups`.
 #[derive(clap::Args)]
 pub struct Backups {
-    /// Folder of the backups.
+    /// URL of the backup directory.
     #[arg(long, value_name = "URL")]
     at: String,
-    /// Read all files again and compare their checksums. What is damaged is named.
+    /// Read all files, verify their checksums, and report the corrupt ones.
     #[arg(long)]
     check: bool,
 }
 
-/// How a cluster is reached, and who is told how far the work is.
+/// Flags for connecting to a cluster and reporting progress.
 #[derive(clap::Args)]
 pub struct GuestArguments {
-    /// Peer port of a node, from which the program learns of the others. May be given several times.
+    /// Peer address of a node, from which the other nodes are discovered. May be repeated.
     #[arg(long = "node", value_name = "HOST:PORT", required = true)]
     nodes: Vec<String>,
-    /// UID of the cluster; with --peer-tls.
+    /// UID of the cluster. Required with --peer-tls.
     #[arg(long, env = "ANNULUS_CLUSTER")]
     cluster: Option<Uuid>,
-    /// Folder with a node's credentials: `ca.crt`, `tls.crt`, `tls.key` and `ring.pub`. Absent: nodes do not encrypt.
+    /// Directory with a node's credentials: `ca.crt`, `tls.crt`, `tls.key` and `ring.pub`. Omit it if the nodes do not use TLS.
     #[arg(long, env = "ANNULUS_PEER_TLS", value_name = "DIR", requires = "cluster")]
     peer_tls: Option<PathBuf>,
-    /// How long nodes that are away are waited for, in seconds.
+    /// How long to wait for unreachable nodes, in seconds.
     #[arg(long, value_name = "SECONDS", default_value_t = 600)]
     pub wait: u64,
-    /// Serve GET /progress there.
+    /// Serve GET /progress on this address.
     #[arg(long, value_name = "ADDRESS:PORT")]
     http: Option<SocketAddr>,
-    /// Write the last report there.
+    /// Write the final report to this file, as JSON.
     #[arg(long, value_name = "FILE")]
     result: Option<PathBuf>,
 }
 
-/// Ends the program: 0 is done, 1 may be tried again, 2 would fail again.
+/// Exits the process with code 0 on success, 1 for an error that a retry may fix, and 2 for a permanent error.
 pub fn exit(ended: Result<(), Error>) -> ! {
     std::process::exit(match ended {
         Ok(()) => 0,
@@ -123,7 +130,7 @@ pub fn exit(ended: Result<(), Error>) -> ! {
 }
 
 impl Backup {
-    /// Makes a backup.
+    /// Takes a backup.
     pub async fn run(self) -> Result<(), Error> {
         let Self { to, name, run, keep, keep_days, after_loss, limit, guest } = self;
         let count = |number: u32| usize::try_from(number).unwrap_or(usize::MAX);
@@ -154,7 +161,7 @@ impl Backup {
 }
 
 impl Restore {
-    /// Restores.
+    /// Restores a backup or an RDB file.
     pub async fn run(self) -> Result<(), Error> {
         let Self { from, keys, only_missing, anew, follow, value_bytes_max, guest } = self;
         let (keys, wait_max) = (keys.map(Bytes::from), Duration::from_secs(guest.wait));
@@ -172,7 +179,7 @@ impl Restore {
 }
 
 impl Backups {
-    /// Lists them.
+    /// Lists the backups.
     pub async fn run(self) -> Result<(), Error> {
         let list = async {
             let folder = Folder::open(&self.at, &environment())?;
@@ -201,26 +208,26 @@ impl Backups {
     }
 }
 
-/// Variables of the environment that are text.
+/// Returns the environment variables whose name and value are valid Unicode.
 pub fn environment() -> BTreeMap<String, String> {
     std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
         .collect()
 }
 
-/// Whose attempt this is: that of all pods of a Job; by hand, of whoever asks for the same.
+/// Returns the run ID. All pods of a Job share the Job's UID, and all manual runs share the empty ID.
 pub fn run() -> String {
     environment().remove("ANNULUS_JOB_UID").unwrap_or_default()
 }
 
-/// `said`: how far it was.
+/// Returns the error for a run that a signal has interrupted. `said` is the last progress message.
 fn interrupted(said: &str) -> Error {
     let said = if said.is_empty() { String::new() } else { format!(" ({said})") };
     Error::Cluster(format!("it was interrupted, and goes on when it is started again{said}"))
 }
 
 impl GuestArguments {
-    /// Does the work, and tells how far it is and how it has ended.
+    /// Runs `work`, serves its progress over HTTP, and writes the final report.
     pub async fn report(&self, work: impl AsyncFnOnce(&Progress) -> Result<(), Error>) -> Result<(), Error> {
         let progress = Progress::default();
         if let Some(address) = self.http {
@@ -255,7 +262,7 @@ impl GuestArguments {
         ended
     }
 
-    /// Waits until a node answers.
+    /// Connects to the cluster. Retries until a node responds or `--wait` expires.
     pub async fn join(&self, limits: Limits) -> Result<Arc<Guest>, Error> {
         let tls = self.peer_tls.clone().zip(self.cluster);
         let tls = tls.map(|(folder, cluster)| Tls::open(folder, None, &cluster.to_string())).transpose();

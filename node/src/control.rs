@@ -1,4 +1,4 @@
-//! What the operator asks of a node: take this ring, give me yours, how are you.
+//! The control API that the operator calls on a node: install a ring, get the current ring, and get the node's status.
 
 use crate::coordinator::Coordinator;
 use crate::fault_injection;
@@ -15,7 +15,7 @@ use annulus_proto::v1::{
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
-/// Largest ring document taken: Q = 16384 with n = 5 while every partition moves stays below.
+/// Maximum size of a ring document. It is enough for Q = 16384 and n = 5, with all partitions moving.
 pub const RING_BYTES_MAX: usize = 8 << 20;
 
 #[tonic::async_trait]
@@ -31,17 +31,19 @@ impl Control for Coordinator {
         Ok(Response::new(InstallRingResponse { epoch }))
     }
 
-    /// For the operator, and for guests, which have the role of a node. Members tell each other anyway.
+    /// Open to the operator and to guests, which have the node role. No role check is needed, because members exchange rings
+    /// anyway.
     async fn get_ring(&self, _: Request<GetRingRequest>) -> Result<Response<GetRingResponse>, Status> {
         let ring = self.parts.ring.load().map(|installed| installed.document.clone());
         Ok(Response::new(GetRingResponse { ring }))
     }
 
-    /// For the operator, and for nodes, which tell their clients how many keys there are.
+    /// Open to the operator and to nodes, which need it to report key counts to their clients.
     async fn status(&self, _: Request<StatusRequest>) -> Result<Response<NodeStatus>, Status> {
         let unreachable = self.parts.peers.unreachable().await;
         let status = status(self, &unreachable);
-        // The operator, once it hears of this epoch, may give up lists before it. By then no node reads by them with a lease of this one.
+        // Once the operator sees this epoch, it may drop the preference lists of earlier epochs. Wait until the read leases that
+        // this node granted under those lists have expired.
         if !fault_injection::is("epoch-told-at-once") {
             self.parts.ring.lasts(READ_LEASE_TERM).await;
         }
@@ -49,7 +51,7 @@ impl Control for Coordinator {
     }
 }
 
-/// Refuses a request whose caller is known to have another role.
+/// Rejects a request whose caller is known to have a different role.
 pub(crate) fn check_role<T>(request: &Request<T>, role: Role) -> Result<(), Status> {
     let caller = request.extensions().get::<Caller>();
     if caller.is_some_and(|caller| caller.is(role)) {
@@ -59,7 +61,7 @@ pub(crate) fn check_role<T>(request: &Request<T>, role: Role) -> Result<(), Stat
     Err(Status::permission_denied(format!("nothing was done: this takes a certificate of the cluster's {role}")))
 }
 
-/// What the node says of itself. Everything that speaks about the ring is of one epoch.
+/// Returns the node's status. All fields that describe the ring refer to the same epoch.
 fn status(coordinator: &Coordinator, unreachable: &[Arc<Peer>]) -> NodeStatus {
     let (parts, overview) = (&coordinator.parts, coordinator.describe());
     let installed = parts.ring.load();
@@ -105,7 +107,7 @@ fn status(coordinator: &Coordinator, unreachable: &[Arc<Peer>]) -> NodeStatus {
     }
 }
 
-/// Bytes of the partitions whose effective list names this node.
+/// Returns the total size of the partitions whose current preference list includes this node.
 fn serving_bytes(installed: &Installed, replica: &Replica) -> u64 {
     let serves = |partition| {
         let placement = installed.view.placement(partition);

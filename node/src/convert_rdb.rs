@@ -1,4 +1,4 @@
-//! `annulus-node convert-rdb`: the way over from Redis, by a file that it has saved.
+//! `annulus-node convert-rdb`: converts a Redis RDB file to commands, for migration from Redis.
 
 use annulus_node::storage::now_ms;
 use annulus_redis::rdb::{Converted, convert};
@@ -10,14 +10,14 @@ use std::path::PathBuf;
 /// Flags of `convert-rdb`.
 #[derive(clap::Args)]
 pub struct Arguments {
-    /// The file, such as dump.rdb; `-` is standard input.
+    /// The RDB file, such as dump.rdb, or `-` for standard input.
     file: PathBuf,
-    /// Replace keys that exist already, instead of leaving them as they are.
+    /// Replace existing keys instead of leaving them unchanged.
     #[arg(long)]
     replace: bool,
 }
 
-/// Writes the commands to standard output, and tells on standard error what was lost.
+/// Writes the commands to standard output, and reports on standard error any data that cannot be converted.
 pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let path = &arguments.file;
     let from: Box<dyn Read> = match path.to_str() {

@@ -1,4 +1,4 @@
-//! `annulus-node copy`: the way over from a running Redis.
+//! `annulus-node copy`: live migration from a running Redis.
 
 use crate::backup::{self, GuestArguments, environment};
 use annulus_backup::{Error, wait_for_all};
@@ -6,37 +6,40 @@ use annulus_copy::{Access, Options, copy};
 use annulus_node::config::Limits;
 use std::time::Duration;
 
-/// The variable by which the operator allows to remove what was begun before.
+/// Environment variable with which the operator allows the data of an incomplete restore or migration to be deleted.
 const ANEW: &str = "ANNULUS_RESTORE_ANEW";
 
 /// Flags of `copy`.
 #[derive(clap::Args)]
 pub struct Arguments {
-    /// The source: redis://HOST:PORT or, with TLS, rediss://HOST:PORT. Of a Redis Cluster any node will do. The login comes from the
-    /// environment: REDIS_PASSWORD and, if it has names, REDIS_USERNAME. So do certificates, in PEM: REDIS_CA, REDIS_CERT and REDIS_KEY.
+    /// The source: redis://HOST:PORT, or rediss://HOST:PORT for TLS. For a Redis Cluster, specify any node. Credentials are read
+    /// from the environment: REDIS_PASSWORD, optionally REDIS_USERNAME, and for TLS, REDIS_CA, REDIS_CERT and REDIS_KEY in PEM
+    /// format.
     #[arg(long, value_name = "URL")]
     from: String,
-    /// End as soon as all keys were copied and compared, though clients write on. Absent: once there is a key annulus:switch at the source.
+    /// Exit as soon as all keys are copied and verified, even if clients are still writing to the source. By default, the command
+    /// runs until the key annulus:switch is set on the source.
     #[arg(long)]
     once: bool,
-    /// Copy once more into a cluster that was filled before, or that holds other keys. Those that the source lacks are deleted.
+    /// Copy into a cluster that has already completed a migration, or that contains other keys. Keys that the source does not
+    /// have are deleted.
     #[arg(long)]
     anew: bool,
-    /// Longest value that the cluster takes, in bytes.
+    /// Maximum value size that the cluster accepts, in bytes.
     #[arg(long, env = "ANNULUS_VALUE_BYTES_MAX", default_value_t = Limits::default().value_bytes_max)]
     value_bytes_max: usize,
     #[command(flatten)]
     guest: GuestArguments,
 }
 
-/// Copies until told to end.
+/// Runs the migration until cutover.
 pub async fn run(arguments: Arguments) -> Result<(), Error> {
     let Arguments { from, once, anew, value_bytes_max, guest } = arguments;
     guest
         .report(async |progress| {
             let access = Access::read(&from, &environment());
             let access = access.map_err(|error| Error::Invalid(format!("--from: {error:#}")))?;
-            // Whole collections are read here, which may be too large for a client's reply.
+            // The migration reads whole collections, which may exceed the reply limit for clients.
             let connection_reply_bytes_max = usize::MAX;
             let limits = Limits { value_bytes_max, connection_reply_bytes_max, ..Limits::default() };
             let cluster = guest.join(limits).await?;

@@ -1,8 +1,8 @@
-//! A guest: a program that no ring names, with a node's certificate. It coordinates requests as any node does, over holders that
-//! it asks, and holds nothing itself. Backups, restores and copies are guests.
+//! A guest is a process that has a node's certificate but is not a member of the ring. It coordinates requests as a node does, by
+//! querying the replicas, but stores no data. Backups, restores and live migrations run as guests.
 //!
-//! The removal of deleted keys waits for members alone. So a guest sends no member an object to store or to keep for another:
-//! neither a late repair nor a late hint of its own may bring a deleted key back.
+//! Tombstone collection waits only for members. A guest therefore sends no read repairs or hints to members: a late one could
+//! resurrect a deleted key.
 
 use crate::config::Limits;
 use crate::coordinator::{Coordinator, NodeParts};
@@ -30,36 +30,36 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::transport::Channel;
 use uuid::Uuid;
 
-/// How long a node may take to answer.
+/// Timeout for calls to a node.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
-/// Pause between two questions for a newer ring.
+/// Interval between polls for a newer ring.
 const RING_PAUSE: Duration = Duration::from_millis(500);
 
-/// A guest of a ring. When it is dropped, its connections end.
+/// A guest of a ring. Dropping it closes its connections.
 pub struct Guest {
     coordinator: Coordinator,
     _background: DropGuard,
 }
 
-/// Why a program is no guest of a ring.
+/// Error from connecting to a ring as a guest.
 #[derive(Debug, thiserror::Error)]
 pub enum GuestError {
-    /// None of the nodes has handed over a ring.
+    /// None of the nodes returned a ring.
     #[error("no node answers: {0}")]
     NobodyThere(String),
-    /// The ring cannot be read.
+    /// The ring document cannot be parsed.
     #[error(transparent)]
     Document(#[from] DocumentError),
-    /// The ring was refused.
+    /// The ring was rejected.
     #[error(transparent)]
     Install(#[from] InstallError),
-    /// A part could not be started.
+    /// A component failed to start.
     #[error(transparent)]
     Node(#[from] NodeError),
 }
 
 impl Guest {
-    /// Gets the ring from one of these nodes (`host:port` of the peer port), and follows it from then on.
+    /// Fetches the ring from one of `nodes` (peer addresses, as `host:port`), and then keeps it up to date.
     ///
     /// # Errors
     /// [`GuestError`].
@@ -89,7 +89,7 @@ impl Guest {
             name: String::from("guest"),
         };
         let background = CancellationToken::new();
-        // What a guest keeps of itself is in memory as it is.
+        // A guest's engine is in memory, so it needs no cache.
         let limits = Limits { object_cache_bytes_max: 0, ..limits };
         let resources = Resources::open(Arc::new(MemoryEngine::new()), &limits, tls.clone())?;
         let coordinator = node::assemble(identity, limits, connector, resources, &background)?;
@@ -103,7 +103,7 @@ impl Guest {
         Ok(Self { coordinator, _background: background.drop_guard() })
     }
 
-    /// Reads and writes by way of the holders.
+    /// Returns the coordinator, which reads and writes through the replicas.
     #[must_use]
     pub fn store(&self) -> Arc<Coordinator> {
         Arc::new(self.coordinator.clone())
@@ -185,14 +185,14 @@ impl Pages for Exporting {
     }
 }
 
-/// Gets newer rings. Members send them to each other, but not to a guest, to which they do not connect.
+/// Polls for newer rings. Members push rings to each other, but they never connect to a guest.
 async fn ask_for_rings(parts: Arc<NodeParts>) {
     loop {
         tokio::time::sleep(RING_PAUSE).await;
         let Some(installed) = parts.ring.load() else { continue };
         let members = installed.view.ring().members.iter().filter(|member| !member.gone);
         for member in members {
-            // Members tell each other: one is enough.
+            // Members exchange rings, so one response is enough.
             if status_of(&parts, member.index).await.is_ok() {
                 break;
             }
@@ -200,7 +200,7 @@ async fn ask_for_rings(parts: Arc<NodeParts>) {
     }
 }
 
-/// Asks a member for its status. If it has a newer ring, that is installed here.
+/// Returns a member's status. If the member has a newer ring, installs that ring.
 async fn status_of(parts: &NodeParts, member: MemberIndex) -> Result<NodeStatus, CallError> {
     let (channel, _) = parts.peers.bulk_channel(member).await?;
     let mut client = ControlClient::new(channel).max_decoding_message_size(crate::control::RING_BYTES_MAX);

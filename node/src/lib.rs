@@ -1,9 +1,9 @@
 //! A node of an Annulus ring.
 //!
-//! Redis clients come in at `annulus_redis::serve`, others at [`server`]. Their requests are carried out by the [`coordinator`] on this
-//! node's [`replica`] store and, over [`peers`], on those of other members, and end in [`storage`]. [`sync`] gets data to where the ring of
-//! [`ring_state`] says it belongs, and makes replicas equal; [`tombstones`] collects what is dead. [`node::run`] puts
-//! it all together.
+//! Redis clients connect to `annulus_redis::serve`, and other clients to [`server`]. The [`coordinator`] executes their requests
+//! on this node's [`replica`] store and, through [`peers`], on those of other members. Writes end in [`storage`]. [`sync`] moves
+//! data to the nodes that the ring in [`ring_state`] assigns it to, and repairs replicas. [`tombstones`] garbage-collects deleted
+//! and expired keys. [`node::run`] assembles all of them.
 #![forbid(unsafe_code)]
 
 pub mod control;

@@ -1,4 +1,4 @@
-//! `annulus-node`: `serve` is one node of a ring, `dev` a whole ring of nodes on this machine, `sidecar` the store on localhost.
+//! `annulus-node`: `serve` runs one node of a ring, `dev` a whole ring on this machine, and `sidecar` a proxy on localhost.
 
 use annulus_node::memory::available_bytes;
 use anyhow::Context;
@@ -20,7 +20,7 @@ mod sidecar;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// A node of an Annulus ring: a peer-to-peer, always-writable key-value store that speaks Redis.
+/// A node of Annulus, a leaderless, disk-backed, Redis-compatible key-value store.
 #[derive(Parser)]
 #[command(version, about)]
 struct Arguments {
@@ -30,24 +30,24 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Serve as one node. The operator starts nodes like this; by hand, `dev` is what you want.
+    /// Run one node. The operator starts nodes with this command; to run a ring manually, use `dev`.
     Serve(Box<serve::Arguments>),
     /// Run a ring of real nodes on loopback, without Kubernetes.
     Dev(dev::Arguments),
-    /// Offer a cluster on localhost to the other containers of a pod, which then need no password, certificate or cluster client.
+    /// Proxy a cluster on localhost, so that the other containers of a pod need no password, certificate or cluster client.
     Sidecar(Box<annulus_sidecar::Arguments>),
-    /// Turn a file that Redis has saved into commands for `redis-cli --pipe`.
+    /// Convert a Redis RDB file to commands for `redis-cli --pipe`.
     ConvertRdb(convert_rdb::Arguments),
-    /// Write all keys of a running cluster into a folder or an object store, as files that any Redis reads.
+    /// Back up all keys of a running cluster to a directory or an object store, as RDB files that Redis can load.
     #[cfg(feature = "backup")]
     Backup(backup::Backup),
-    /// Put a backup, or a file that Redis has saved, into an empty cluster; or single keys of it into any cluster.
+    /// Restore a backup or a Redis RDB file into an empty cluster, or selected keys into any cluster.
     #[cfg(feature = "backup")]
     Restore(backup::Restore),
-    /// Copy a running Redis, Valkey or KeyDB into an empty cluster, and follow its changes until applications are switched.
+    /// Copy a running Redis, Valkey or KeyDB into an empty cluster, and replicate its changes until you cut over.
     #[cfg(feature = "backup")]
     Copy(copy::Arguments),
-    /// List the backups in a folder, one a line, as JSON.
+    /// List the backups in a directory, as one JSON object per line.
     #[cfg(feature = "backup")]
     Backups(backup::Backups),
 }
@@ -62,7 +62,7 @@ fn main() -> anyhow::Result<()> {
         .finish()
         .with(filter.unwrap_or_else(default_log_filter))
         .init();
-    // What a sidecar does is little, and takes less memory with a single thread.
+    // A sidecar does little work, and uses less memory with a single thread.
     let threads = matches!(arguments.command, Command::Sidecar(_)).then_some(1);
     let runtime = runtime(threads).context("starting the runtime")?;
     match arguments.command {
@@ -86,11 +86,12 @@ fn default_log_filter() -> Targets {
     Targets::new().with_default(Level::INFO).with_target("lsm_tree", Level::WARN)
 }
 
-/// Each thread keeps some memory for itself. A small container on a large host gets no more than it has room for.
+/// Memory that each runtime thread requires, because the allocator reserves some per thread. This limits the number of threads of
+/// a small container on a large host.
 const MEMORY_BYTES_BY_THREAD: u64 = 64 << 20;
 
-/// So many threads, or as many as there are processors, or as `TOKIO_WORKER_THREADS` says. A single one needs no scheduler that moves
-/// tasks between threads.
+/// Builds the runtime. The number of threads is `TOKIO_WORKER_THREADS` if it is set, otherwise `threads`, otherwise the number of
+/// CPUs. A single thread does not need the work-stealing scheduler.
 fn runtime(threads: Option<usize>) -> std::io::Result<tokio::runtime::Runtime> {
     let told = std::env::var("TOKIO_WORKER_THREADS").ok().and_then(|told| told.parse().ok());
     let threads = told.or(threads).unwrap_or_else(|| {

@@ -1,48 +1,48 @@
-//! How a node divides its memory among all that grows with load.
+//! Divides a node's memory among the caches, queues and buffers that grow with load.
 //!
-//! A process holds more than it counts: the allocator rounds sizes up and keeps for a while what was freed, objects that are
-//! under way exist two or three times, and the kernel charges socket buffers and pages of files to the same limit. So a part
-//! stays free, and the rest is divided.
+//! A process uses more memory than it accounts for: the allocator rounds sizes up and retains freed memory for a while, objects
+//! in flight exist two or three times, and the kernel charges socket buffers and the page cache to the same limit. Part of the
+//! memory is therefore left as headroom, and only the rest is divided.
 
 use std::fs::read_to_string;
 use std::path::{Component, Path};
 
 const MEBIBYTE: u64 = 1 << 20;
 
-/// The least memory that a node works with under load, in bytes. With less it starts, and may be killed.
+/// Minimum memory that a node needs under load, in bytes. With less, it starts but may be OOM-killed.
 pub const MEMORY_BYTES_MIN: u64 = 256 * MEBIBYTE;
-/// What a node takes at rest, in bytes.
+/// Memory use of an idle node, in bytes.
 const AT_REST_BYTES: u64 = 48 * MEBIBYTE;
-/// The part of the rest that is divided, in hundredths.
+/// Percentage of the remaining memory that is divided into budgets.
 const DIVIDED_PERCENT: u64 = 65;
-/// What a connection takes at rest, and what each may hold whatever the others do, in bytes.
+/// Memory per connection in bytes: its idle footprint, plus the amount that it may always buffer regardless of other connections.
 const CONNECTION_BYTES: u64 = 16 << 10;
-/// Without a limit, a node takes this part of its machine, since others run there too.
+/// Without a memory limit, the machine's memory is divided by this number, because other processes run there too.
 const PART_OF_MACHINE: u64 = 4;
-/// What is taken for the machine's memory where that cannot be read, in bytes.
+/// Assumed memory of the machine if it cannot be determined, in bytes.
 const MACHINE_BYTES_UNKNOWN: u64 = 4096 * MEBIBYTE;
-/// A node with less memory uses no transparent huge pages, in bytes.
+/// A node with less memory than this, in bytes, disables transparent huge pages.
 const HUGE_PAGES_MEMORY_BYTES_MIN: u64 = 2048 * MEBIBYTE;
 
-/// Parts of a node's memory, in bytes.
+/// Memory budgets of a node, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemoryBudgets {
-    /// Blocks of the engine's tables.
+    /// Cache for the blocks of the engine's tables.
     pub block_cache: u64,
-    /// Objects read or written of late.
+    /// Cache for recently read or written objects.
     pub object_cache: u64,
-    /// New objects that the engine has yet to write into tables.
+    /// Memtables: new objects that the engine has not yet flushed to tables.
     pub write_buffers: u64,
     /// Writes that wait for the committer.
     pub commit_queue: u64,
-    /// Requests that other nodes have yet to answer. Those of other nodes to this one take about as much, and are not counted.
+    /// In-flight requests to other nodes. Incoming requests from other nodes use about as much again, and are not tracked.
     pub peers: u64,
     /// Requests and replies of clients.
     pub clients: u64,
 }
 
 impl MemoryBudgets {
-    /// Divides so many bytes. Buffers and queues get what they can use and no more; caches have the rest.
+    /// Divides `memory_bytes`. Buffers and queues are capped at the size that is useful, and the caches get the rest.
     #[must_use]
     pub fn of(memory_bytes: u64) -> Self {
         let divided = memory_bytes.max(MEMORY_BYTES_MIN).saturating_sub(AT_REST_BYTES) / 100 * DIVIDED_PERCENT;
@@ -56,22 +56,22 @@ impl MemoryBudgets {
         Self { block_cache, object_cache: caches - block_cache, write_buffers, commit_queue, peers, clients }
     }
 
-    /// Size at which the engine writes a table of new objects out. Five such tables of objects may exist at once, and some of other
-    /// things.
+    /// Returns the size at which the engine flushes a memtable. Up to five memtables of objects may exist at a time, plus some
+    /// for other keyspaces.
     #[must_use]
     pub fn write_buffer(&self) -> u64 {
         self.write_buffers / 6
     }
 
-    /// How many connections of clients there is memory for.
+    /// Returns the number of client connections that the budget allows.
     #[must_use]
     pub fn connections(&self) -> usize {
         usize::try_from(self.clients / CONNECTION_BYTES).unwrap_or(usize::MAX)
     }
 }
 
-/// Memory that this process may take, in bytes: the least limit of the control groups that it is in, else a part of the
-/// machine's.
+/// Returns the memory that this process may use, in bytes: the lowest limit of its cgroups or, without a limit, a fraction of the
+/// machine's memory.
 #[must_use]
 pub fn available_bytes() -> u64 {
     available_below(Path::new("/"))
@@ -92,7 +92,7 @@ pub fn limit_huge_pages(memory_bytes: u64) {
 
 fn available_below(root: &Path) -> u64 {
     let machine = machine_bytes(root).unwrap_or(MACHINE_BYTES_UNKNOWN);
-    // Version 1 writes a number beyond all memory where there is no limit.
+    // For an unlimited group, cgroup v1 reports a number larger than the machine's memory.
     let limit = limits(root).into_iter().filter(|limit| *limit < machine).min();
     limit.unwrap_or(machine / PART_OF_MACHINE)
 }
@@ -104,8 +104,8 @@ fn machine_bytes(root: &Path) -> Option<u64> {
     kibibytes.checked_mul(1024)
 }
 
-/// Limits of all control groups around this process. A container sees its own group as the uppermost one, often under the
-/// name that the group has outside; what is not found there is passed over.
+/// Returns the limits of this process's cgroups and their ancestors. A container sees its own cgroup as the root, although
+/// `/proc/self/cgroup` often shows the path on the host. Paths that do not exist are therefore skipped.
 fn limits(root: &Path) -> Vec<u64> {
     let groups = read_to_string(root.join("proc/self/cgroup")).unwrap_or_default();
     let mut limits = Vec::new();
@@ -150,13 +150,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn parts_never_exceed_the_whole_and_grow_with_it(
+        fn budgets_fit_in_memory_and_grow_with_it(
             bytes in MEMORY_BYTES_MIN..1 << 42,
             more in 0..1u64 << 40,
         ) {
             let (less, more) = (MemoryBudgets::of(bytes), MemoryBudgets::of(bytes + more));
             prop_assert!(sum(&less) + AT_REST_BYTES < bytes / 100 * 80, "{less:?}");
-            // Rounding takes some bytes from one part or another.
+            // Rounding may take a few bytes from any budget.
             let grown = each(&less).into_iter().zip(each(&more)).all(|(less, more)| less <= more + 1000);
             prop_assert!(grown, "{less:?}\n{more:?}");
             prop_assert!(each(&less).iter().all(|part| *part >= 4 * MEBIBYTE), "{less:?}");
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn of_much_memory_most_is_for_caches_and_any_number_can_be_divided() {
+    fn large_memory_goes_mostly_to_caches_and_extreme_sizes_are_handled() {
         let gibibyte = 1 << 30;
         let large = MemoryBudgets::of(64 * gibibyte);
         assert!(large.object_cache + large.block_cache > 30 * gibibyte, "{large:?}");
@@ -172,7 +172,7 @@ mod tests {
         assert!(sum(&MemoryBudgets::of(u64::MAX)) < u64::MAX);
     }
 
-    /// Files below a folder that stands for the root.
+    /// Returns the available memory in MiB, with these files in a temporary directory as the root file system.
     fn available(files: &[(&str, &str)]) -> u64 {
         let root = tempfile::tempdir().unwrap();
         let machine = ("proc/meminfo", "MemTotal:       16777216 kB\nMemFree:        1 kB\n");
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn the_least_limit_around_the_process_counts() {
+    fn lowest_cgroup_limit_applies() {
         let version_2 = ("proc/self/cgroup", "0::/a/b\n");
         let (outer, inner) = ("sys/fs/cgroup/a/memory.max", "sys/fs/cgroup/a/b/memory.max");
         assert_eq!(available(&[version_2, (outer, "314572800\n"), (inner, "max\n")]), 300);
@@ -194,19 +194,19 @@ mod tests {
             available(&[version_2, (inner, "629145600\n"), ("sys/fs/cgroup/a/b/memory.high", "1048576\n")]),
             1
         );
-        // A container sees its own group at the top.
+        // A container sees its own cgroup as the root.
         assert_eq!(available(&[("proc/self/cgroup", "0::/\n"), ("sys/fs/cgroup/memory.max", "314572800\n")]), 300);
         assert_eq!(available(&[("proc/self/cgroup", "0::/../x\n"), ("sys/fs/cgroup/x/memory.max", "1048576")]), 1);
     }
 
     #[test]
-    fn limits_of_version_1_count_too_and_without_any_a_quarter_of_the_machine() {
+    fn cgroup_v1_limits_apply_and_default_is_a_quarter_of_the_machine() {
         let groups = ("proc/self/cgroup", "5:cpu:/x\n4:memory:/pods/one\n0::/\n");
         let unlimited = "9223372036854771712\n";
         let (top, own) =
             ("sys/fs/cgroup/memory/memory.limit_in_bytes", "sys/fs/cgroup/memory/pods/one/memory.limit_in_bytes");
         assert_eq!(available(&[groups, (top, unlimited), (own, "314572800\n")]), 300);
-        // The group's name is that of the host, where the container does not see it.
+        // The cgroup's path is the one on the host, which does not exist in the container.
         assert_eq!(available(&[groups, (top, "314572800\n")]), 300);
         assert_eq!(available(&[groups, (top, unlimited)]), 4096);
         assert_eq!(available(&[]), 4096);

@@ -1,4 +1,4 @@
-//! How a node reaches the network: a seam, so that a whole node runs over simulated sockets too.
+//! A node's access to the network. It is an abstraction, so that a whole node can also run over simulated sockets.
 
 use annulus_pki::{Role, SIDECAR_PROTOCOL};
 use annulus_redis::clients::{ClientIo, Ends};
@@ -18,14 +18,14 @@ use tonic::transport::server::Connected;
 use tonic::transport::{Channel, Endpoint, Uri};
 use tower::{Service, service_fn};
 
-/// A byte stream in both directions.
+/// A bidirectional byte stream.
 pub trait Io: AsyncRead + AsyncWrite + Send + Unpin + 'static {
-    /// Whether the other side has closed its end, also while there is something to read. `false` where that cannot be told.
+    /// Returns whether the peer has closed its end, even if unread data remains. Returns `false` if that cannot be detected.
     fn is_read_closed(&self) -> bool {
         false
     }
 
-    /// Whether it has said that it is a sidecar. Known once something was read.
+    /// Returns whether the peer has identified itself as a sidecar. Valid only after the first read.
     fn is_sidecar(&self) -> bool {
         false
     }
@@ -71,27 +71,27 @@ impl ClientIo for BoxedIo {
     }
 }
 
-/// Some byte stream.
+/// A type-erased byte stream.
 pub struct BoxedIo {
     io: Box<dyn Io>,
     ends: Ends,
     caller: Caller,
-    /// What was read and put back.
+    /// Bytes that were read and then pushed back.
     unread: Bytes,
 }
 
 /// Identity of the peer that opened a connection, as far as the connection proves it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Caller {
-    /// It is unencrypted, so the caller is not known.
+    /// The connection is unencrypted, so the caller is unknown.
     #[default]
     Unknown,
-    /// Its certificate gives it this role in the cluster.
+    /// The caller's certificate gives it this role in the cluster.
     Member(Role),
 }
 
 impl Caller {
-    /// Whether it may speak in this role.
+    /// Returns whether the caller may act in this role.
     #[must_use]
     pub fn is(self, role: Role) -> bool {
         match self {
@@ -102,34 +102,34 @@ impl Caller {
 }
 
 impl BoxedIo {
-    /// Hides what kind of stream it is.
+    /// Erases the type of a stream.
     pub fn new(io: impl Io) -> Self {
         Self::between(io, Ends::default())
     }
 
-    /// The same of a stream with known ends.
+    /// Erases the type of a stream whose addresses are known.
     pub fn between(io: impl Io, ends: Ends) -> Self {
         Self { io: Box::new(io), ends, caller: Caller::Unknown, unread: Bytes::new() }
     }
 
-    /// The same of a stream whose caller has shown a certificate.
+    /// Erases the type of a stream whose caller has presented a certificate for `role`.
     pub fn authenticated(io: impl Io, ends: Ends, role: Role) -> Self {
         Self { caller: Caller::Member(role), ..Self::between(io, ends) }
     }
 
-    /// Addresses of its ends.
+    /// Returns the local and remote addresses.
     #[must_use]
     pub fn ends(&self) -> Ends {
         self.ends
     }
 
-    /// Who has opened it.
+    /// Returns the identity of the peer that opened the connection.
     #[must_use]
     pub fn caller(&self) -> Caller {
         self.caller
     }
 
-    /// Puts back what was read from its beginning, to be read again.
+    /// Pushes back the first bytes of the stream, so that they are read again.
     pub fn unread(&mut self, first: &[u8]) {
         self.unread = Bytes::copy_from_slice(first);
     }
@@ -172,7 +172,7 @@ impl AsyncWrite for BoxedIo {
     }
 }
 
-/// Each gRPC request finds its caller among its extensions.
+/// Adds the caller to the extensions of each gRPC request.
 impl Connected for BoxedIo {
     type ConnectInfo = Caller;
 
@@ -184,10 +184,10 @@ impl Connected for BoxedIo {
 /// Opens a stream to a `host:port`.
 pub type Connector = Arc<dyn Fn(String) -> BoxFuture<'static, io::Result<BoxedIo>> + Send + Sync>;
 
-/// Connections that come in.
+/// A stream of accepted connections.
 pub type Incoming = Pin<Box<dyn futures::Stream<Item = io::Result<BoxedIo>> + Send>>;
 
-/// A connector over TCP, without delay of small writes.
+/// Returns a TCP connector that sets `TCP_NODELAY`.
 #[must_use]
 pub fn tcp_connector() -> Connector {
     Arc::new(|address: String| {
@@ -199,7 +199,7 @@ pub fn tcp_connector() -> Connector {
     })
 }
 
-/// The same connector, which gives up after this time.
+/// Adds a timeout to a connector.
 #[must_use]
 pub fn within(timeout: Duration, connect: Connector) -> Connector {
     Arc::new(move |address: String| {
@@ -208,12 +208,14 @@ pub fn within(timeout: Duration, connect: Connector) -> Connector {
     })
 }
 
-/// Ends the connection of a host that has vanished within two minutes. What waits for a job on it would take one else.
+/// Closes the connection to a vanished host within two minutes. Otherwise a client that is blocked on that connection would pop a
+/// job, which would be lost.
 const KEEPALIVE: TcpKeepalive =
     TcpKeepalive::new().with_time(Duration::from_secs(60)).with_interval(Duration::from_secs(20)).with_retries(3);
 
-/// Maximum of unsent bytes in the kernel for one connection. By default it takes 4 MiB from a client that does not read: the node would
-/// fetch all of that, and its container be charged for it. Bytes in flight do not count, so throughput is not limited.
+/// Maximum number of unsent bytes in the kernel for one connection. By default the kernel buffers 4 MiB for a client that does
+/// not read: the node would fetch all that data, and its container would be charged for it. Bytes in flight do not count, so
+/// throughput is not limited.
 #[cfg(target_os = "linux")]
 const UNSENT_BYTES_MAX: u32 = 256 << 10;
 
@@ -226,13 +228,14 @@ fn configure(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)
 }
 
-/// A listener on TCP, without delay of small writes, as a stream of connections. `[::]` is every address, those of IPv4 too.
+/// Listens on TCP and returns the local address and the stream of connections, which have `TCP_NODELAY` set. `[::]` includes all
+/// IPv4 addresses.
 ///
 /// # Errors
-/// When the address cannot be bound.
+/// Fails if the address cannot be bound.
 pub async fn tcp_incoming(address: SocketAddr) -> io::Result<(SocketAddr, Incoming)> {
     let listener = match tokio::net::TcpListener::bind(address).await {
-        // A host without IPv6 has other addresses all the same.
+        // On a host without IPv6, listen on all IPv4 addresses.
         Err(_) if address.ip() == Ipv6Addr::UNSPECIFIED => {
             tokio::net::TcpListener::bind((Ipv4Addr::UNSPECIFIED, address.port())).await?
         }
@@ -242,13 +245,13 @@ pub async fn tcp_incoming(address: SocketAddr) -> io::Result<(SocketAddr, Incomi
     let incoming = futures::stream::unfold(listener, |listener| async move {
         let accepted = match listener.accept().await {
             Ok((stream, remote)) => {
-                // A client by IPv4 is known by that address on a listener for both.
+                // On a dual-stack listener, report an IPv4 client by its IPv4 address.
                 let plain = |address: SocketAddr| SocketAddr::new(address.ip().to_canonical(), address.port());
                 let ends = Ends { remote: Some(plain(remote)), local: stream.local_addr().ok().map(plain) };
                 configure(&stream).map(|()| BoxedIo::between(stream, ends))
             }
             Err(error) => {
-                // Out of file descriptors, most likely: give those in use time to close.
+                // Most likely the process is out of file descriptors. Give open connections time to close.
                 tokio::time::sleep(Duration::from_millis(50)).await;
                 Err(error)
             }
@@ -258,24 +261,23 @@ pub async fn tcp_incoming(address: SocketAddr) -> io::Result<(SocketAddr, Incomi
     Ok((local, Box::pin(incoming)))
 }
 
-/// Most bytes of an HTTP/2 frame that is received from a peer. With the 16 KiB of the standard each page of a partition
-/// would come in dozens.
+/// Maximum size of an HTTP/2 frame from a peer. With the default of 16 KiB, each page of a partition would need dozens of frames.
 const FRAME_BYTES_MAX: u32 = 1 << 20;
 
-/// A gRPC channel to a peer over this connector. Fails if the peer cannot be connected to now.
+/// Opens a gRPC channel to a peer through `connector`, and connects immediately.
 ///
 /// # Errors
-/// When the connection fails or takes longer than `timeout`.
+/// Fails if the connection fails or takes longer than `timeout`.
 pub async fn channel(connector: &Connector, address: &str, timeout: Duration) -> Result<Channel, ChannelError> {
     let endpoint = endpoint(address, timeout)?;
     let connecting = endpoint.connect_with_connector(dialer(connector, address));
     Ok(tokio::time::timeout(timeout, connecting).await??)
 }
 
-/// The same, connected to when it is first used.
+/// Creates a gRPC channel to a peer that connects on first use.
 ///
 /// # Errors
-/// When the address is not one.
+/// Fails if the address is invalid.
 pub fn lazy_channel(connector: &Connector, address: &str, timeout: Duration) -> Result<Channel, ChannelError> {
     Ok(endpoint(address, timeout)?.connect_with_connector_lazy(dialer(connector, address)))
 }
@@ -290,7 +292,7 @@ fn endpoint(address: &str, timeout: Duration) -> Result<Endpoint, tonic::transpo
         .http2_keep_alive_interval(Duration::from_secs(10)))
 }
 
-/// Opens connections to one address, as tonic wants it.
+/// Adapts a connector for one address to the service that tonic expects.
 fn dialer(
     connector: &Connector,
     address: &str,
@@ -302,13 +304,13 @@ fn dialer(
     })
 }
 
-/// Why there is no channel.
+/// Error from opening a channel.
 #[derive(Debug, thiserror::Error)]
 pub enum ChannelError {
-    /// The address is not one, or the connection failed.
+    /// The address is invalid, or the connection failed.
     #[error("{0}")]
     Transport(#[from] tonic::transport::Error),
-    /// It took too long.
+    /// The connection attempt timed out.
     #[error("connection timed out")]
     TimedOut(#[from] tokio::time::error::Elapsed),
 }
@@ -319,7 +321,7 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     #[tokio::test]
-    async fn clients_by_ipv4_reach_a_listener_for_every_address_and_keep_theirs() {
+    async fn dual_stack_listener_accepts_ipv4_clients_and_reports_their_ipv4_address() {
         let (address, mut incoming) = tcp_incoming("[::]:0".parse().unwrap()).await.unwrap();
         let client = TcpStream::connect((Ipv4Addr::LOCALHOST, address.port())).await.unwrap();
         let accepted = futures::StreamExt::next(&mut incoming).await.unwrap().unwrap();
@@ -327,11 +329,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn hosts_that_vanish_are_noticed() {
+    async fn accepted_connections_have_tcp_keepalive() {
         let (address, mut incoming) = tcp_incoming("127.0.0.1:0".parse().unwrap()).await.unwrap();
         let _client = TcpStream::connect(address).await.unwrap();
         let _accepted = futures::StreamExt::next(&mut incoming).await.unwrap().unwrap();
-        // Addresses of both ends, the state, lengths of queues, and which timer runs: 2 is that of keepalive.
+        // The columns are the local and remote address, the state, the queue lengths, and the active timer. Timer 2 is keepalive.
         let sockets = std::fs::read_to_string("/proc/self/net/tcp").unwrap();
         let own = format!(":{:04X}", address.port());
         let timer = |line: &str| {
@@ -342,7 +344,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_stream_that_was_looked_at_is_read_from_its_beginning() {
+    async fn pushed_back_bytes_are_read_again() {
         let (near, mut far) = tokio::io::duplex(100);
         far.write_all(b"0.1.2.3.and the rest").await.unwrap();
         drop(far);

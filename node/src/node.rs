@@ -1,4 +1,4 @@
-//! A whole node: its parts put together, its servers started, and its end.
+//! Assembles a node from its components, starts its servers, and shuts it down.
 
 use crate::config::{ClientTls, Limits};
 use crate::control::{RING_BYTES_MAX, check_role};
@@ -33,32 +33,32 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::{Request, Status};
 use uuid::Uuid;
 
-/// How long a node that has left the ring serves the clients that are connected to it, once it is told to end.
+/// How long a node that has left the ring continues to serve its connected clients after shutdown is requested.
 const LEAVING_DRAIN_MAX: Duration = Duration::from_secs(12);
-/// How long connections have to finish what they are at when the node stops.
+/// How long connections may take to finish their in-flight requests during shutdown.
 const DRAIN_MAX: Duration = Duration::from_secs(20);
 
-/// How long a node that stops waits for what others have asked of it, and then as long for what is under way here.
+/// How long a stopping node waits for in-flight requests from peers, and then again for its own in-flight work.
 const HAND_OVER_MAX: Duration = Duration::from_secs(2);
 
-/// A member whose host takes longer to accept a connection is away, or has another address by now.
+/// Timeout for connecting to a member. If it expires, the member is down or its address has changed.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Most memory for the records of transactions that were used of late. A small node has less.
+/// Maximum size of the cache of hash slots' transaction records. A node with little memory uses less.
 const RECORD_CACHE_BYTES: usize = 16 << 20;
 
-/// What a node is told about itself.
+/// The identity of a node.
 #[derive(Clone, Debug)]
 pub struct Identity {
     /// UID of the cluster.
     pub cluster: Uuid,
     /// Identity of the data directory.
     pub incarnation: Uuid,
-    /// Name for people.
+    /// Human-readable name.
     pub name: String,
 }
 
-/// Where connections come in.
+/// The listeners of a node's four ports.
 pub struct Listeners {
     /// RESP.
     pub resp: Incoming,
@@ -66,32 +66,32 @@ pub struct Listeners {
     pub grpc: Incoming,
     /// gRPC for peers and the operator.
     pub peer: Incoming,
-    /// HTTP for people and Prometheus.
+    /// HTTP for the web UI, probes and Prometheus.
     pub http: Incoming,
 }
 
-/// What a node stores in and reads time from.
+/// The storage, clock and credentials of a node.
 pub struct Resources {
     /// Storage engine.
     pub engine: Arc<dyn Engine>,
-    /// The queue in front of it, whose callback clears `overlays`.
+    /// The commit queue in front of the engine. Its callback clears `overlays`.
     pub committer: Committer,
     /// Pending objects.
     pub overlays: Overlays,
-    /// Source of births.
+    /// Source of unique numbers for new actors.
     pub actor_ids: ActorIds,
     /// Wall clock.
     pub wall: WallClock,
-    /// Credentials among the other members, the operator and clients; `None`: nothing is encrypted, rings are not signed,
-    /// and any program that reaches the peer port may do everything.
+    /// TLS credentials for connections with other members, the operator and clients. With `None`, nothing is encrypted, rings are
+    /// not signed, and any process that can reach the peer port has full access.
     pub tls: Option<Arc<Tls>>,
 }
 
 impl Resources {
-    /// Those of a node on an engine, with a committer of its own and the clock of this machine.
+    /// Creates the resources of a node on `engine`, with its own committer and the system clock.
     ///
     /// # Errors
-    /// When the engine cannot be written, or the committer not be started.
+    /// Fails if the engine cannot be written or the committer cannot be started.
     pub fn open(engine: Arc<dyn Engine>, limits: &Limits, tls: Option<Arc<Tls>>) -> Result<Self, NodeError> {
         let overlays = overlays(limits);
         let callback = overlays.clone();
@@ -111,21 +111,21 @@ impl Resources {
     }
 }
 
-/// Why a node could not start or had to end.
+/// Error that prevents a node from starting or forces it to exit.
 #[derive(Debug, thiserror::Error)]
 pub enum NodeError {
     /// The engine cannot be read or written.
     #[error(transparent)]
     Engine(#[from] EngineError),
-    /// The engine failed in a way that only opening it again mends. What was acknowledged is on disk.
+    /// The engine has failed and must be reopened. All acknowledged writes are on disk.
     #[error("storage is broken; the node has to start again")]
     Broken,
-    /// A server ended.
+    /// A server exited unexpectedly.
     #[error("the {0} server ended: {1}")]
     Server(&'static str, String),
 }
 
-/// Overlays of the keyspaces, whose [callback](Overlays::committed) belongs into the committer's.
+/// Creates the overlays of the keyspaces. The committer's callback must call [their callback](Overlays::committed).
 #[must_use]
 pub fn overlays(limits: &Limits) -> Overlays {
     let object_cache_bytes_max = limits.object_cache_bytes_max;
@@ -136,13 +136,13 @@ pub fn overlays(limits: &Limits) -> Overlays {
     }
 }
 
-/// Runs a node until `shutdown`, then finishes what clients have asked for, hands everything queued to the disk and
+/// Runs a node until `shutdown` is cancelled. It then finishes in-flight client requests, flushes all queued writes to disk, and
 /// returns.
 ///
-/// `ring`: a ring document to begin with if it is newer than the stored one, such as the mounted `ConfigMap`.
+/// `ring` is an initial ring document, such as the mounted `ConfigMap`. It is used if it is newer than the stored one.
 ///
 /// # Errors
-/// [`NodeError`] when a part cannot be started or a server fails.
+/// Fails with [`NodeError`] if a component cannot be started or a server fails.
 pub async fn run(
     identity: Identity,
     limits: Limits,
@@ -156,7 +156,7 @@ pub async fn run(
     let background = CancellationToken::new();
     let coordinator = assemble(identity, limits, connector, resources, &background)?;
     let parts = &coordinator.parts;
-    // The process before may have granted read leases, of which this one knows nothing.
+    // The previous process may have granted read leases that this one does not know about. Wait until they have expired.
     if parts.ring.epoch() > 0 && !fault_injection::is("serves-at-once") {
         tokio::time::sleep(READ_LEASE_TERM).await;
     }
@@ -167,7 +167,7 @@ pub async fn run(
         }
     }
     let mut tasks = start_background(&coordinator, &background);
-    // It is not stopped wherever it waits: it ends the transaction that it has begun.
+    // Unlike the other tasks, this one is not cancelled at an arbitrary await point: it first finishes its current transaction.
     tasks.spawn(sweep_collections(Arc::new(coordinator.clone()), parts.collector.clone(), background.clone()));
     let served = serve(&coordinator, listeners, &shutdown).await;
     background.cancel();
@@ -224,7 +224,7 @@ pub(crate) fn assemble(
     Ok(Coordinator { parts: Arc::new(parts) })
 }
 
-/// Starts what a node does again and again. `stop` ends each of it wherever it waits.
+/// Starts the node's background tasks. `stop` cancels each of them at any await point.
 fn start_background(coordinator: &Coordinator, stop: &CancellationToken) -> JoinSet<()> {
     let NodeParts { limits, peers, puller, filling, anti_entropy, collector, tls, .. } = &*coordinator.parts;
     let mut tasks = JoinSet::new();
@@ -250,13 +250,13 @@ fn start_background(coordinator: &Coordinator, stop: &CancellationToken) -> Join
     tasks
 }
 
-/// Refuses requests between nodes if the caller is no node.
+/// Rejects a request to the peer API unless the caller is a node.
 fn only_nodes(request: Request<()>) -> Result<Request<()>, Status> {
     check_role(&request, Role::Node)?;
     Ok(request)
 }
 
-/// Puts TLS around the ports of members and clients. That of people and Prometheus tells nothing that is secret.
+/// Adds TLS to the peer and client ports. The HTTP port stays unencrypted, because it exposes no secrets.
 fn secure(listeners: Listeners, tls: &Arc<Tls>, wanted: ClientTls) -> Listeners {
     Listeners {
         resp: tls.accept_clients(listeners.resp, wanted, b"-ERR this server speaks TLS only\r\n"),
@@ -266,7 +266,7 @@ fn secure(listeners: Listeners, tls: &Arc<Tls>, wanted: ClientTls) -> Listeners 
     }
 }
 
-/// Serves on all listeners until `shutdown`; a server that ends by itself ends the node.
+/// Serves on all listeners until `shutdown` is cancelled. If a server exits unexpectedly, the node stops.
 async fn serve(
     coordinator: &Coordinator,
     listeners: Listeners,
@@ -324,15 +324,15 @@ async fn serve(
     if !rpc.is_finished() {
         let _ = tokio::time::timeout(DRAIN_MAX, rpc).await;
     }
-    // Peers are served until the last client is: this node's own requests may need them to answer.
+    // Keep serving peers until the last client is done, because this node's own requests may depend on them.
     hand_over(parts, &service).await;
     clients_done.cancel();
     let _ = tokio::time::timeout(Duration::from_secs(1), web).await;
     result
 }
 
-/// Tells the servers for clients to end when the node is told to. One that is in no list any more first serves on for
-/// its clients: their maps of the ring still name it, and are recreated every ten seconds or so.
+/// Stops the client servers after `shutdown` is cancelled. A node that is no longer in any preference list first keeps serving
+/// its clients for a while, because their slot maps still include it and are refreshed only about every ten seconds.
 async fn drain_clients(
     parts: Arc<NodeParts>,
     front: Arc<FrontMetrics>,
@@ -355,21 +355,22 @@ async fn drain_clients(
     stop.cancel();
 }
 
-/// Has the other nodes take over what this one coordinates for them, and finishes what it has begun: what goes on behind an
-/// answer, too, such as telling the holders of a hash slot that a transaction is decided.
+/// Makes the other nodes stop sending requests to this one, and waits for in-flight work. That includes work that continues after
+/// the reply, such as notifying a hash slot's replicas that a transaction is decided.
 async fn hand_over(parts: &NodeParts, service: &PeerService) {
-    // Writes at other nodes wait for one that may read alone, and could not ask it any more.
+    // Writes on other nodes wait for a node that holds a read lease, and could not reach it after it has left. Let the leases
+    // expire first.
     if parts.replica.read_leases.holds_any(Instant::now()) {
         tokio::time::sleep(READ_LEASE_TERM).await;
     }
     parts.peers.leave();
-    // Nodes of earlier versions do not end their streams.
+    // Nodes of earlier versions do not close their streams, so this needs a timeout.
     let _ = tokio::time::timeout(HAND_OVER_MAX, service.ended()).await;
     let _ = tokio::time::timeout(HAND_OVER_MAX, parts.replica.grace_period().passed()).await;
 }
 
-/// Returns when a server ends by itself. One that ends because it was told to, and may have had no connection to wait for, is
-/// waited for elsewhere: it must not cut short those whose clients are still being answered.
+/// Returns if a server exits unexpectedly, and never after `shutdown` is cancelled. A server without connections exits
+/// immediately on shutdown, which must not interrupt the other servers while they are still answering clients.
 async fn ended_early<T: std::fmt::Debug>(server: &mut JoinHandle<T>, shutdown: &CancellationToken) -> String {
     let ended = server.await;
     if shutdown.is_cancelled() {
@@ -378,14 +379,14 @@ async fn ended_early<T: std::fmt::Debug>(server: &mut JoinHandle<T>, shutdown: &
     format!("{ended:?}")
 }
 
-/// Returns once storage has failed for good. Only opening it again helps, so the node ends and is started anew.
+/// Returns when storage has failed permanently. Only reopening it helps, so the node exits and is restarted.
 async fn broken(parts: &NodeParts) {
     while !parts.replica.committer().is_broken() {
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
 }
 
-/// Waits for tasks to end, for a while. Returns whether all have.
+/// Waits up to five seconds for the tasks to finish. Returns whether all have finished.
 async fn drain(mut tasks: JoinSet<()>) -> bool {
     let all = async { while tasks.join_next().await.is_some() {} };
     tokio::time::timeout(Duration::from_secs(5), all).await.is_ok()

@@ -1,4 +1,4 @@
-//! The ring this node serves by: installed once for each epoch, and persisted before it counts.
+//! The node's current ring. Each epoch is installed once, and is persisted before it takes effect.
 
 use crate::fault_injection;
 use crate::storage::{Change, Committer, Engine, EngineError, Space, StorageError};
@@ -18,46 +18,46 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::Instant;
 use uuid::Uuid;
 
-/// Where the document in force is kept, among what a node keeps about itself.
+/// Key of the current ring document in the node's metadata keyspace.
 pub const RING_KEY: &[u8] = b"ring";
 
-/// The operator's signature of that document, in the same place.
+/// Key of the operator's signature of that document, also in the metadata keyspace.
 const RING_SIGNATURE_KEY: &[u8] = b"ring-signature";
 
-/// By how much a ring's epoch may be above that of the ring before: one epoch a second for a hundred years. So no document
-/// uses up the epochs, after which none could be published any more.
+/// Maximum increase of the epoch from one ring to the next, enough for one epoch per second for a hundred years. It prevents a
+/// single document from exhausting the epochs, after which no ring could be published.
 const EPOCH_STEP_MAX: u64 = 1 << 32;
 
-/// How long a request waits for a ring that another node has and this one has not.
+/// How long a request waits for this node to receive a newer ring that another node already has.
 const RING_WAIT_MAX: Duration = Duration::from_secs(2);
 
-/// Whether this node has said that it may go, in the same place: what is in its data directory is not to be used any more
-/// once the process has ended. An empty record; see [`RingState::retire`].
+/// Key of an empty record in the metadata keyspace that marks the node as retired: it has reported that it can be removed, and
+/// its data must not be used after the process exits. See [`RingState::retire`].
 const RETIRED_KEY: &[u8] = b"retired";
 
-/// Whether what an engine holds was given up by the node that had it: it is to be emptied, and a node that starts on it is
-/// another incarnation.
+/// Returns whether the node that used this engine has retired. If so, the data must be deleted, and a node that starts on the
+/// directory is a new incarnation.
 ///
 /// # Errors
-/// When the engine cannot be read.
+/// Fails if the engine cannot be read.
 pub fn is_retired(engine: &dyn Engine) -> Result<bool, EngineError> {
     Ok(engine.get(Space::Meta, RETIRED_KEY)?.is_some())
 }
 
-/// The document that an engine holds, with its signature.
+/// Returns the ring document that is stored in `engine`, with its signature.
 ///
 /// # Errors
-/// When the engine cannot be read.
+/// Fails if the engine cannot be read.
 pub fn stored(engine: &dyn Engine) -> Result<Option<SignedRing>, EngineError> {
     let Some(document) = engine.get(Space::Meta, RING_KEY)? else { return Ok(None) };
     let signature = engine.get(Space::Meta, RING_SIGNATURE_KEY)?.unwrap_or_default();
     Ok(Some(SignedRing { document, signature }))
 }
 
-/// Keeps a document in the place of the one that an engine holds, for the next start.
+/// Replaces the ring document that is stored in `engine`. It takes effect at the next start.
 ///
 /// # Errors
-/// When the engine cannot be written.
+/// Fails if the engine cannot be written.
 pub fn store(engine: &dyn Engine, ring: &SignedRing) -> Result<(), EngineError> {
     engine.commit(&kept(ring))
 }
@@ -71,59 +71,60 @@ fn kept(ring: &SignedRing) -> Vec<Change> {
     vec![put(RING_KEY, &ring.document), put(RING_SIGNATURE_KEY, &ring.signature)]
 }
 
-/// A ring document as this node holds it.
+/// An installed ring, with the data that this node derives from it.
 #[derive(Debug)]
 pub struct Installed {
-    /// The document, ready for serving.
+    /// The parsed ring, prepared for serving requests.
     pub view: Arc<RingView>,
-    /// The document as received, for nodes with an older one.
+    /// The document as received, to be forwarded to nodes that have an older one.
     pub document: SignedRing,
-    /// This node's index in it; `None` when it is not a member.
+    /// This node's index in the ring, or `None` if it is not a member.
     pub me: Option<MemberIndex>,
-    /// By member, the partitions that it and this node both have to have, ascending.
+    /// For each other member, the partitions that both it and this node must store, in ascending order.
     shared: BTreeMap<MemberIndex, Vec<u32>>,
 }
 
 impl Installed {
-    /// Derives what serving needs from a document.
+    /// Derives the data needed for serving from a document.
     fn new(ring: Ring, document: SignedRing, incarnation: Uuid) -> Option<Self> {
         let me = ring.member_by_incarnation(incarnation).map(|member| member.index);
         let shared = me.map(|me| shared(&ring, me)).unwrap_or_default();
         Some(Self { view: Arc::new(RingView::new(ring)?), document, me, shared })
     }
 
-    /// The lists of a token's partition. A ring whose partitions are not all there, each with a list, is not installed.
+    /// Returns the preference lists of a token's partition. They always exist, because a ring is installed only if each partition
+    /// has a list.
     #[must_use]
     pub fn placement(&self, token: Token) -> &Placement {
         &self.view.ring().partitions[self.view.partition(token) as usize]
     }
 
-    /// The incarnations that hold a token's partition, in the low bits of their UUIDs.
+    /// Returns the incarnations of the replicas of a token's partition, as the low 64 bits of their UUIDs.
     #[must_use]
     pub fn holders(&self, token: Token) -> Vec<u64> {
         let members = self.placement(token).holders().into_iter().filter_map(|index| self.view.member(index));
         members.map(|member| member.incarnation.as_u64_pair().1).collect()
     }
 
-    /// Members that have to have some of the partitions that this node has to have, with these partitions, ascending.
+    /// Returns the members that share partitions with this node, each with the shared partitions in ascending order.
     pub fn neighbours(&self) -> impl Iterator<Item = (MemberIndex, &[u32])> {
         self.shared.iter().map(|(member, partitions)| (*member, partitions.as_slice()))
     }
 
-    /// Partitions that this node and another member both have to have, ascending.
+    /// Returns the partitions that both this node and `member` must store, in ascending order.
     #[must_use]
     pub fn shared_with(&self, member: MemberIndex) -> &[u32] {
         self.shared.get(&member).map_or(&[], Vec::as_slice)
     }
 
-    /// Name of a member, for people.
+    /// Returns a member's human-readable name.
     #[must_use]
     pub fn name(&self, member: MemberIndex) -> &str {
         self.view.member(member).map_or("?", |member| &member.name)
     }
 }
 
-/// By member, the partitions that it and `me` both have to have, found in one pass.
+/// Returns, for each other member, the partitions that both it and `me` must store. Takes one pass over the ring.
 fn shared(ring: &Ring, me: MemberIndex) -> BTreeMap<MemberIndex, Vec<u32>> {
     let mut shared: BTreeMap<MemberIndex, Vec<u32>> = BTreeMap::new();
     for (partition, placement) in (0u32..).zip(&ring.partitions) {
@@ -136,7 +137,7 @@ fn shared(ring: &Ring, me: MemberIndex) -> BTreeMap<MemberIndex, Vec<u32>> {
     shared
 }
 
-/// Why a ring document was not installed. The one before stays in force.
+/// Error from installing a ring document. The previous ring stays in effect.
 #[derive(Debug, thiserror::Error)]
 pub enum InstallError {
     /// The text is not a ring document.
@@ -145,9 +146,9 @@ pub enum InstallError {
     /// It belongs to another cluster.
     #[error("the ring belongs to cluster {theirs}, this node to cluster {ours}")]
     OtherCluster {
-        /// This node's.
+        /// This node's cluster.
         ours: Uuid,
-        /// The document's.
+        /// The document's cluster.
         theirs: Uuid,
     },
     /// The operator has not signed it.
@@ -156,9 +157,9 @@ pub enum InstallError {
     /// Its epoch is too far ahead.
     #[error("the ring's epoch {epoch} is more than {EPOCH_STEP_MAX} above epoch {current}, which is in force")]
     Epoch {
-        /// Of the document.
+        /// The document's epoch.
         epoch: u64,
-        /// In force.
+        /// The current epoch.
         current: u64,
     },
     /// It could not be persisted.
@@ -166,13 +167,13 @@ pub enum InstallError {
     Storage(#[from] StorageError),
 }
 
-/// Holder of the installed ring.
+/// Holds the installed ring.
 pub struct RingState {
     cluster: Uuid,
     incarnation: Uuid,
     installed: ArcSwapOption<Installed>,
     epoch: watch::Sender<u64>,
-    /// When the ring in force was installed; `None`: before this start.
+    /// When the current ring was installed, or `None` if that was before this process started.
     installed_at: parking_lot::Mutex<Option<Instant>>,
     retired: AtomicBool,
     installing: Mutex<()>,
@@ -181,11 +182,11 @@ pub struct RingState {
 }
 
 impl RingState {
-    /// Takes up the ring that was persisted last, if there is one.
+    /// Loads the last persisted ring, if there is one. Its signature was verified when it arrived.
     ///
     /// # Errors
-    /// When the engine cannot be read. A persisted document that cannot be read, or is of another cluster, is
-    /// passed over with a warning: the operator or a peer hands over a good one. Its signature was checked when it came.
+    /// Fails if the engine cannot be read. A persisted document that cannot be parsed or belongs to another cluster is ignored
+    /// with a warning, because the operator or a peer will send a valid one.
     pub fn open(
         cluster: Uuid,
         incarnation: Uuid,
@@ -227,42 +228,43 @@ impl RingState {
         self.incarnation
     }
 
-    /// What other nodes call this one where a UUID would be long.
+    /// Returns a short ID of this node, which other nodes use where a UUID would be too long.
     #[must_use]
     pub fn node_id(&self) -> u64 {
         self.incarnation.as_u64_pair().1
     }
 
-    /// The ring in force.
+    /// Returns the current ring.
     #[must_use]
     pub fn load(&self) -> Option<Arc<Installed>> {
         self.installed.load_full()
     }
 
-    /// A short look at the installed ring; `None`: there is none.
+    /// Calls `look` with the current ring, which it should borrow only briefly. Returns `None` if there is no ring.
     pub fn look<T>(&self, look: impl FnOnce(&Installed) -> T) -> Option<T> {
         self.installed.load().as_deref().map(look)
     }
 
-    /// Its epoch; zero when there is none.
+    /// Returns the current epoch, or zero if there is no ring.
     #[must_use]
     pub fn epoch(&self) -> u64 {
         *self.epoch.borrow()
     }
 
-    /// Told of each installed epoch.
+    /// Returns a receiver that is notified of each installed epoch.
     #[must_use]
     pub fn watch(&self) -> watch::Receiver<u64> {
         self.epoch.subscribe()
     }
 
-    /// Waits a while for a ring of this epoch, which another node has, or a newer one. Returns whether it has come.
+    /// Waits up to `RING_WAIT_MAX` for a ring of at least `epoch`, which another node already has. Returns whether it has
+    /// arrived.
     pub async fn reached(&self, epoch: u64) -> bool {
         let mut watch = self.epoch.subscribe();
         tokio::time::timeout(RING_WAIT_MAX, watch.wait_for(|installed| *installed >= epoch)).await.is_ok()
     }
 
-    /// Returns once the ring in force now has been so for some time.
+    /// Waits until `time` has passed since the current ring was installed.
     pub async fn lasts(&self, time: Duration) {
         let installed_at = *self.installed_at.lock();
         if let Some(installed_at) = installed_at {
@@ -270,15 +272,15 @@ impl RingState {
         }
     }
 
-    /// Installs a document if it is newer than the one in force; returns the epoch in force afterwards.
+    /// Installs a document if it is newer than the current ring. Returns the resulting epoch.
     ///
-    /// `fence_writers` must return only when every write that was let in by the old ring is in the commit queue: from
-    /// then on a snapshot taken behind the queue holds all of them.
+    /// `fence_writers` must return only when every write that was admitted under the old ring is in the commit queue, so that a
+    /// snapshot taken after the queue has drained contains all of them.
     ///
     /// # Errors
-    /// [`InstallError`]; the ring before stays in force.
+    /// Fails with [`InstallError`], and the previous ring stays in effect.
     pub async fn install(&self, document: SignedRing, fence_writers: impl Fn()) -> Result<u64, InstallError> {
-        // Before anything is read of it.
+        // Verify the signature before parsing the document.
         let signed = |tls: &Arc<Tls>| tls.ring_keys().verify(&document.document, &document.signature);
         if !self.tls.as_ref().is_none_or(signed) {
             return Err(InstallError::Signature);
@@ -307,7 +309,7 @@ impl RingState {
             self.retired.store(false, Ordering::Release);
         }
         {
-            // Locked meanwhile: no task finds this ring with the time of the one before.
+            // Update both under the lock, so that no task sees the new ring with the installation time of the previous one.
             let mut installed_at = self.installed_at.lock();
             self.installed.store(Some(Arc::new(installed)));
             *installed_at = Some(Instant::now());
@@ -318,12 +320,12 @@ impl RingState {
         Ok(epoch)
     }
 
-    /// Gives up what this node holds, if it still serves by the ring of `epoch`, is on its way out and in no list.
-    /// [Then](Self::is_retired) it is durable: a node that starts on the data directory is another incarnation, with nothing
-    /// in it, unless this one is wanted again before its process ends.
+    /// Retires this node, provided that its ring is still at `epoch`, it is leaving, and it is in no preference list. Once
+    /// [`is_retired`](Self::is_retired) returns `true`, this is durable: a node that starts on the data directory is a new, empty
+    /// incarnation. A ring that needs this node again before its process exits cancels the retirement.
     ///
     /// # Errors
-    /// [`StorageError`]; nothing was given up.
+    /// Fails with [`StorageError`], and the node is not retired.
     pub async fn retire(&self, epoch: u64) -> Result<(), StorageError> {
         let _one_at_a_time = self.installing.lock().await;
         let released = |installed: &Installed| {
@@ -338,13 +340,13 @@ impl RingState {
         Ok(())
     }
 
-    /// Whether this node has given up what it holds, and is not wanted again.
+    /// Returns whether this node has retired, and no later ring has cancelled that.
     #[must_use]
     pub fn is_retired(&self) -> bool {
         self.retired.load(Ordering::Acquire)
     }
 
-    /// Keeps the document, and takes back in the same commit that this node has given up what it holds.
+    /// Persists the document. If `wanted_again` is set, cancels this node's retirement in the same commit.
     async fn persist(&self, ring: &SignedRing, wanted_again: bool) -> Result<(), StorageError> {
         let mut changes = kept(ring);
         if wanted_again {
@@ -366,7 +368,7 @@ mod tests {
     use dynamo::ring::{PendingReplicas, Phase};
     use dynamo::token::{HashKey, PartitionCount};
 
-    /// Seven members with three replicas, and partitions of which some are filled and some retire.
+    /// Returns a ring with seven members and three replicas, in which some partitions are filling and some are retiring.
     fn ring() -> Ring {
         let members = (0..7).map(|number: u128| Wanted {
             incarnation: Uuid::from_u128(number + 1),
@@ -388,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn neighbours_share_exactly_the_partitions_that_both_have_to_have() {
+    fn neighbours_share_exactly_the_partitions_that_both_store() {
         let ring = ring();
         for me in &ring.members {
             let document = SignedRing::unsigned(Bytes::new());

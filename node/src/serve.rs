@@ -1,4 +1,4 @@
-//! `annulus-node serve`: from flags to a running node.
+//! `annulus-node serve`: configures a node from its flags and runs it.
 
 use annulus_node::config::{ClientTls, CrossSlotTransactions, Limits, RedisSettings};
 use annulus_node::memory::{MemoryBudgets, available_bytes, limit_huge_pages};
@@ -18,16 +18,16 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-/// Flags of `serve`; each can be given by the environment too.
+/// Flags of `serve`. Each can also be set with an environment variable.
 #[derive(clap::Args)]
 pub struct Arguments {
-    /// Directory that holds this node's data; made if it is not there. Never shared between nodes.
+    /// Directory for this node's data. It is created if it does not exist, and must not be shared between nodes.
     #[arg(long, env = "ANNULUS_DATA_DIR")]
     data_dir: PathBuf,
     /// UID of the cluster that the node belongs to.
     #[arg(long, env = "ANNULUS_CLUSTER")]
     cluster: Uuid,
-    /// Name of the node, for people.
+    /// Human-readable name of the node.
     #[arg(long, env = "ANNULUS_NAME")]
     name: String,
     /// Address for Redis clients.
@@ -42,16 +42,16 @@ pub struct Arguments {
     /// Address for /metrics, /healthz, /readyz and /ui.
     #[arg(long, env = "ANNULUS_HTTP", default_value = "127.0.0.1:9090")]
     http: SocketAddr,
-    /// Folder with this node's credentials: `ca.crt`, `tls.crt`, `tls.key` and `ring.pub`. With them the other nodes and the
-    /// operator speak mutual TLS, and clients may speak TLS. Files that change are taken up within seconds.
+    /// Directory with this node's credentials: `ca.crt`, `tls.crt`, `tls.key` and `ring.pub`. Enables mutual TLS with the other
+    /// nodes and the operator, and optional TLS for clients. Changed files are reloaded within seconds.
     #[arg(long, env = "ANNULUS_PEER_TLS", value_name = "DIR")]
     peer_tls: Option<PathBuf>,
-    /// Folder with a certificate for clients, `tls.crt` and `tls.key`, in the place of the one in `--peer-tls`. While it holds
-    /// none that can be used, clients are shown the one before. Files that change are taken up within seconds.
+    /// Directory with a server certificate (`tls.crt` and `tls.key`) to present to clients instead of the one in `--peer-tls`.
+    /// Changed files are reloaded within seconds. If they are invalid, the previous certificate stays in use.
     #[arg(long, env = "ANNULUS_CLIENT_TLS", value_name = "DIR", requires = "peer_tls")]
     client_tls: Option<PathBuf>,
-    /// Names for which clients are shown the certificate in `--client-tls`, such as `*.example.com`. For other names they are shown the
-    /// one in `--peer-tls`. Absent: for all names.
+    /// Server names for which the certificate in `--client-tls` is presented, such as `*.example.com`. Clients that request
+    /// another name get the certificate in `--peer-tls`. Default: all names.
     #[arg(
         long,
         env = "ANNULUS_CLIENT_TLS_NAMES",
@@ -60,62 +60,62 @@ pub struct Arguments {
         requires = "client_tls"
     )]
     client_tls_names: Vec<String>,
-    /// Refuse clients that do not speak TLS.
+    /// Reject clients that do not use TLS.
     #[arg(long, env = "ANNULUS_REQUIRE_CLIENT_TLS", requires = "peer_tls")]
     require_client_tls: bool,
-    /// Take part in an unencrypted ring on an address that is not loopback. Whoever reaches the peer port can then read,
-    /// change and delete everything.
+    /// Allow an unencrypted peer port on an address other than loopback. Anyone who can reach that port can read, change and
+    /// delete all data.
     #[arg(long, env = "ANNULUS_INSECURE", conflicts_with = "peer_tls")]
     insecure: bool,
-    /// Ring document to begin with if it is newer than the stored one (the mounted `ConfigMap`). Its signature is beside it,
-    /// in a file of the same name that ends in `.sig`.
+    /// Initial ring document, such as the mounted `ConfigMap`. It is used if it is newer than the stored one. Its signature is
+    /// read from the file with the same name and the extension `.sig`.
     #[arg(long, env = "ANNULUS_RING_FILE")]
     ring_file: Option<PathBuf>,
-    /// Longest value taken, in bytes.
+    /// Maximum value size, in bytes.
     #[arg(long, env = "ANNULUS_VALUE_BYTES_MAX", default_value_t = Limits::default().value_bytes_max)]
     value_bytes_max: usize,
-    /// Most bytes of hints held for other nodes.
+    /// Maximum size of the hints stored for other nodes, in bytes.
     #[arg(long, env = "ANNULUS_HINT_BYTES_MAX", default_value_t = Limits::default().hint_bytes_max)]
     hint_bytes_max: u64,
-    /// Memory that the node divides among its caches, buffers and clients, in bytes. Absent: the limit of its container, else a
-    /// quarter of the machine's.
+    /// Memory that the node divides among its caches, buffers and clients, in bytes. Default: the container's memory limit or,
+    /// without a limit, a quarter of the machine's memory.
     #[arg(long, env = "ANNULUS_MEMORY_BYTES")]
     memory_bytes: Option<u64>,
-    /// Most client connections, over RESP and gRPC together. Absent: as many as there is memory for, and 10,000 at most.
+    /// Maximum number of client connections, RESP and gRPC combined. Default: as many as memory allows, up to 10,000.
     #[arg(long, env = "ANNULUS_CONNECTIONS_MAX")]
     connections_max: Option<usize>,
-    /// Writes are refused when the disk has less than this left, in bytes.
+    /// Reject writes when the disk has less free space than this, in bytes.
     #[arg(long, env = "ANNULUS_DISK_RESERVE_BYTES", default_value_t = Limits::default().disk_reserve_bytes)]
     disk_reserve_bytes: u64,
-    /// Users of clients, in the format of a Redis ACL file. Absent: clients need no login.
+    /// Redis ACL file that defines the users. Without it, clients do not have to authenticate.
     #[arg(long, env = "ANNULUS_ACL_FILE")]
     acl_file: Option<PathBuf>,
-    /// Give all rights to clients that do not log in, even with an ACL file.
+    /// Grant all permissions to unauthenticated clients, even with an ACL file.
     #[arg(long, env = "ANNULUS_LOGIN_OPTIONAL")]
     login_optional: bool,
     /// How transactions over several hash slots execute. Default: `atomic` if the ring was created at data level 5, otherwise `batch`.
     #[arg(long, env = "ANNULUS_CROSS_SLOT_TRANSACTIONS", value_enum)]
     cross_slot_transactions: Option<CrossSlotTransactions>,
-    /// Neither hold nor grant read leases. Every read then queries a quorum, and does not depend on the rates of clocks.
+    /// Do not hold or grant read leases. Every read then queries a quorum, and does not depend on clock rates.
     #[arg(long, env = "ANNULUS_NO_READ_LEASES")]
     no_read_leases: bool,
-    /// Memory for cached blocks of data, in bytes. Absent: a part of `--memory-bytes`.
+    /// Size of the block cache, in bytes. Default: a share of `--memory-bytes`.
     #[arg(long, env = "ANNULUS_CACHE_BYTES")]
     cache_bytes: Option<u64>,
-    /// Memory for objects read or written of late, in bytes. Absent: a part of `--memory-bytes`.
+    /// Size of the cache for recently read or written objects, in bytes. Default: a share of `--memory-bytes`.
     #[arg(long, env = "ANNULUS_OBJECT_CACHE_BYTES")]
     object_cache_bytes: Option<usize>,
-    /// How long the node goes on after it was told to end, in seconds. On Kubernetes, Services send clients to it for a moment
-    /// more, and they would be refused.
+    /// How long the node keeps serving after SIGTERM or SIGINT, in seconds. Kubernetes Services briefly continue to route clients
+    /// to a terminating pod, and those connections would otherwise be refused.
     #[arg(long, env = "ANNULUS_STOP_DELAY_SECONDS", default_value_t = 0)]
     stop_delay_seconds: u64,
-    /// End when standard input does: so a node does not outlive the supervisor that holds the other end.
+    /// Exit when standard input is closed, so that the node does not outlive its supervisor.
     #[arg(long, hide = true)]
     end_with_stdin: bool,
-    /// Had an effect in earlier releases.
+    /// Has no effect. Accepted for compatibility with earlier releases.
     #[arg(long, env = "ANNULUS_FLUSH_ALLOWED", hide = true)]
     flush_allowed: bool,
-    /// Had an effect in earlier releases.
+    /// Has no effect. Accepted for compatibility with earlier releases.
     #[arg(long, env = "ANNULUS_TRANSFER_BYTES_PER_SECOND", hide = true)]
     transfer_bytes_per_second: Option<u64>,
 }
@@ -159,7 +159,8 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Says what replaces the flags that are accepted without effect, so that whatever starts nodes with them goes on to work.
+/// Logs the replacement for each obsolete flag that is set. These flags are still accepted, so that existing deployments keep
+/// working.
 fn warn_of_retired_flags(arguments: &Arguments) {
     if arguments.flush_allowed {
         tracing::warn!(
@@ -174,8 +175,7 @@ fn warn_of_retired_flags(arguments: &Arguments) {
     }
 }
 
-/// Reads the node's credentials. Without any, its peers must be on this machine, or somebody has to say that all who reach it
-/// may do everything.
+/// Reads the node's credentials. Without credentials, the peer port must be on loopback, or `--insecure` must be set.
 fn credentials(arguments: &Arguments) -> anyhow::Result<Option<Arc<Tls>>> {
     let address = arguments.peer;
     match &arguments.peer_tls {
@@ -193,17 +193,17 @@ fn credentials(arguments: &Arguments) -> anyhow::Result<Option<Arc<Tls>>> {
     }
 }
 
-/// A document and its signature, if both can be read; the operator and peers hand over a ring in any case.
+/// Reads a ring document and its signature. A failure is harmless, because the operator and peers also send the ring.
 fn read_ring(path: &Path) -> Option<SignedRing> {
-    // The file behind Kubernetes' links: the one beside it is of the same version.
+    // Resolve the symlinks of the Kubernetes volume first, so that the document and the signature are from the same version.
     let path = path.canonicalize().ok()?;
     let document = std::fs::read(&path).ok()?.into();
     let signature = std::fs::read(path.with_extension("sig")).unwrap_or_default().into();
     Some(SignedRing { document, signature })
 }
 
-/// Opens the data directory. As long as its data cannot be used, the node says so instead of serving; `None`: until it was told
-/// to end.
+/// Opens the data directory. While its data is unusable, the node reports the reason instead of serving. Returns `None` if the
+/// node is shut down in that state.
 async fn usable_volume(
     arguments: &Arguments,
     options: &FjallOptions,
@@ -216,7 +216,7 @@ async fn usable_volume(
             Volume::Usable(directory, engine) => return Ok(Some((directory, engine))),
             Volume::Unusable(unusable) => unusable,
         };
-        // The operator may have published it before this start.
+        // The operator may have published a ring that adopts the data before this process started.
         let known = arguments.ring_file.as_deref().and_then(read_ring);
         let known = known.filter(|ring| standby::accept(cluster, &unusable.report, tls, ring).is_ok());
         let ring = match known {
@@ -278,7 +278,7 @@ fn limits(arguments: &Arguments, memory: &MemoryBudgets) -> Limits {
     }
 }
 
-/// Ends once the process is told to end, by SIGTERM or SIGINT.
+/// Returns a future that completes on SIGTERM or SIGINT.
 pub fn stop_signal() -> std::io::Result<impl Future<Output = ()>> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
@@ -303,7 +303,7 @@ fn stop_on_signals(shutdown: &CancellationToken, delay: Duration, end_with_stdin
     });
     if end_with_stdin {
         let stop = shutdown.clone();
-        // A thread of its own: a read of standard input cannot be cancelled and must not hold up the runtime's end.
+        // Use a dedicated thread, because a read of standard input cannot be cancelled and must not block the runtime's shutdown.
         std::thread::spawn(move || {
             let mut sink = [0; 64];
             while matches!(std::io::Read::read(&mut std::io::stdin(), &mut sink), Ok(read) if read > 0) {}

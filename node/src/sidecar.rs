@@ -1,4 +1,4 @@
-//! `annulus-node sidecar`: the store on localhost.
+//! `annulus-node sidecar`: a proxy to the store on localhost.
 
 use crate::serve::stop_signal;
 use annulus_node::net;
@@ -11,7 +11,7 @@ use prometheus_client::registry::Registry;
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
-/// Most connections for probes and metrics.
+/// Maximum number of connections for probes and metrics.
 const HTTP_CONNECTIONS_MAX: usize = 16;
 
 /// Runs the sidecar until SIGTERM or SIGINT.
@@ -32,7 +32,8 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// `/healthz` says that the sidecar listens, and nothing of the store: an outage of the store must not end the application's pods.
+/// Returns the HTTP routes. `/healthz` reports only that the sidecar is listening, because an outage of the store must not
+/// terminate the application's pods.
 fn pages(registry: Registry) -> Router {
     let registry = Arc::new(registry);
     let metrics = move || {

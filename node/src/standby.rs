@@ -1,4 +1,5 @@
-//! A node that must not use the data that it has. It stays up, answers the operator and probes, and serves neither clients nor peers.
+//! The mode of a node whose data is unusable. It stays up and answers the operator and probes, but serves neither clients nor
+//! peers.
 
 use crate::control::{RING_BYTES_MAX, check_role};
 use crate::net::Incoming;
@@ -25,12 +26,13 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 use uuid::Uuid;
 
-/// Most connections for probes.
+/// Maximum number of connections for probes.
 const PROBES_MAX: usize = 64;
-/// How long requests under way have to be answered.
+/// How long in-flight requests may take to finish.
 const DRAIN_MAX: Duration = Duration::from_secs(1);
 
-/// Answers until `shutdown`, or until the operator hands over a ring with which the data can be taken over: returns that.
+/// Answers the operator and probes until `shutdown` is cancelled, or until the operator sends a ring with which the data can be
+/// adopted. Returns that ring.
 pub async fn run(
     cluster: Uuid,
     report: &Report,
@@ -42,7 +44,7 @@ pub async fn run(
     tracing::error!(reason = report.reason.as_str_name(), "this node serves nobody: {}", report.message);
     let stop = shutdown.child_token();
     let mut tasks = JoinSet::new();
-    // The node is going to listen on the same port, which is closed when this is dropped.
+    // The node will listen on the same port next. `open` is dropped with the listener, which signals that the port is free.
     let closed = CancellationToken::new();
     let open = closed.clone().drop_guard();
     let peer: Incoming = Box::pin(peer.map(move |accepted| {
@@ -56,7 +58,7 @@ pub async fn run(
         }
         None => peer,
     };
-    // Probes learn that the process lives and is not ready. Their port is closed once the task has ended.
+    // Probes see that the process is alive but not ready. Their port is closed when the task has finished.
     let not_ready = (StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {}\n", report.message));
     let probes = Router::new().route("/healthz", get(async || "ok\n")).fallback(not_ready);
     tasks.spawn(serve_pages(http, probes, PROBES_MAX, stop.clone()));
@@ -87,7 +89,7 @@ struct Service {
     cluster: Uuid,
     report: Report,
     tls: Option<Arc<Tls>>,
-    /// Rings with which the data can be taken over.
+    /// Receives the rings with which the data can be adopted.
     accepted: mpsc::Sender<SignedRing>,
 }
 
@@ -100,7 +102,7 @@ impl Control for Service {
         check_role(&request, Role::Operator)?;
         let ring = request.into_inner().ring.unwrap_or_default();
         accept(self.cluster, &self.report, self.tls.as_ref(), &ring).map_err(Status::failed_precondition)?;
-        // One is enough.
+        // One ring is enough, so a full channel is not an error.
         let _ = self.accepted.try_send(ring);
         Ok(Response::new(InstallRingResponse { epoch: 0 }))
     }
@@ -130,10 +132,10 @@ impl Control for Service {
     }
 }
 
-/// Whether data can be taken over with this ring, which the operator has to have signed.
+/// Checks that the operator has signed this ring, and that the data can be adopted with it.
 ///
 /// # Errors
-/// Why not, in words.
+/// Fails with a human-readable reason.
 pub fn accept(cluster: Uuid, report: &Report, tls: Option<&Arc<Tls>>, ring: &SignedRing) -> Result<(), String> {
     let signed = |tls: &Arc<Tls>| tls.ring_keys().verify(&ring.document, &ring.signature);
     if !tls.is_none_or(signed) {

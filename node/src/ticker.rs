@@ -1,7 +1,6 @@
-//! The beat of a node: what it does again and again, it does at the same moments.
+//! Aligns the periodic tasks of a node, so that they run at the same instants.
 //!
-//! A node that nobody uses is then woken once for all of it, and its peers hear on one occasion what it has to say on
-//! several streams.
+//! An idle node then wakes up once for all of them, and its peers receive its messages on several streams together.
 
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
@@ -9,31 +8,32 @@ use std::task::{Poll, ready};
 use std::time::Duration;
 use tokio::time::{Instant, Sleep, sleep_until};
 
-/// Moments that all tasks of a node share.
+/// The time base that all periodic tasks of a node share.
 #[derive(Clone, Copy, Debug)]
 pub struct Ticker {
     since: Instant,
 }
 
-/// Moments of one task, near each other while it has a reason for that, and else far apart.
+/// The ticks of one task: at a short interval while the task needs that, and otherwise at a long one.
 #[derive(Debug)]
 pub struct Beats {
     ticker: Ticker,
     often: Duration,
     seldom: Duration,
-    /// Set for one of these, as `runs_often` says.
+    /// Set for the next multiple of `often` if `runs_often` is true, and otherwise of `seldom`.
     timer: Pin<Box<Sleep>>,
     runs_often: bool,
 }
 
 impl Ticker {
-    /// A beat that begins now.
+    /// Creates a ticker that starts now.
     #[must_use]
     pub fn new() -> Self {
         Self { since: Instant::now() }
     }
 
-    /// Moments at all multiples of `often` since the beat began that are still to come, or of `seldom`, a multiple of that.
+    /// Returns ticks at the future multiples of `often` or of `seldom`, counted from the ticker's start. `seldom` must be a
+    /// multiple of `often`.
     #[must_use]
     pub fn beats(&self, often: Duration, seldom: Duration) -> Beats {
         let timer = Box::pin(sleep_until(self.next(seldom, Instant::now())));
@@ -44,7 +44,7 @@ impl Ticker {
         now + period.saturating_sub(self.time_into(period, now))
     }
 
-    /// Time since the last multiple of a period.
+    /// Returns the time since the last multiple of `period`.
     fn time_into(&self, period: Duration, now: Instant) -> Duration {
         let into = (now - self.since).as_nanos() % period.as_nanos().max(1);
         Duration::from_nanos(u64::try_from(into).unwrap_or(0))
@@ -58,8 +58,8 @@ impl Default for Ticker {
 }
 
 impl Beats {
-    /// Resolves at the next moment. Those that are missed are left out. `is_often` is asked whenever the task is woken, so whatever
-    /// changes it has to wake the task. May be dropped and called again.
+    /// Waits for the next tick, and skips missed ones. `is_often` is evaluated whenever the task is woken, so any code that
+    /// changes its result must wake the task. This method is cancel safe.
     pub async fn next(&mut self, is_often: impl Fn() -> bool) {
         poll_fn(|cx| {
             loop {
@@ -68,7 +68,7 @@ impl Beats {
                     self.set(often);
                 }
                 ready!(self.timer.as_mut().poll(cx));
-                // Where the moments were near each other until now, this one may be between two that are far apart.
+                // If the timer was set for the short interval, it may have fired between two ticks of the long one.
                 let is_due = often || self.ticker.time_into(self.seldom, self.timer.deadline()).is_zero();
                 self.set(often);
                 if is_due {
@@ -96,7 +96,7 @@ mod tests {
     const SELDOM: Duration = Duration::from_secs(4);
 
     #[tokio::test(start_paused = true)]
-    async fn whenever_it_is_joined_the_moments_are_the_same() {
+    async fn ticks_are_aligned_regardless_of_when_a_task_joins() {
         let ticker = Ticker::new();
         let mut first = ticker.beats(OFTEN, SELDOM);
         sleep(Duration::from_millis(70)).await;
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn moments_are_near_each_other_only_as_long_as_there_is_a_reason() {
+    async fn ticks_are_frequent_only_while_the_task_needs_them() {
         let ticker = Ticker::new();
         let (mut beats, often) = (ticker.beats(OFTEN, SELDOM), Cell::new(false));
         assert!(timeout(SELDOM * 3 / 4, beats.next(|| often.get())).await.is_err());

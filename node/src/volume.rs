@@ -1,7 +1,7 @@
-//! Opening a data directory: its data is this cluster's and whole, or it is left as it is, and says why.
+//! Opens a data directory. Data that is corrupt or belongs to another cluster is left unchanged, and the reason is reported.
 //!
-//! The data of another cluster can be taken over with a ring that carries on its own: volumes outlive the clusters that they were
-//! made for. See `docs/operator.md`.
+//! Volumes outlive the clusters that they were created for, so another cluster's data can be adopted with a ring that continues
+//! the stored one. See `docs/operator.md`.
 
 use crate::ring_state::{self, is_retired};
 use crate::storage::{
@@ -12,9 +12,9 @@ use dynamo::ring::{Ring, from_json};
 use std::path::Path;
 use uuid::Uuid;
 
-/// A data directory that was opened.
+/// An opened data directory.
 pub enum Volume {
-    /// Its data is this cluster's, or there is none yet.
+    /// It is empty, or its data belongs to this cluster.
     Usable(DataDirectory, FjallEngine),
     /// Its data cannot be used. Nothing in it was changed.
     Unusable(Box<Unusable>),
@@ -22,45 +22,45 @@ pub enum Volume {
 
 /// Data that this node must not serve.
 pub struct Unusable {
-    /// What there is to say of it.
+    /// Why the data is unusable.
     pub report: Report,
-    /// Both stay open, so that no other process uses them.
+    /// The directory and the engine stay open, so that no other process uses them.
     directory: Option<DataDirectory>,
     engine: Option<FjallEngine>,
 }
 
-/// Why data cannot be used, and whose it is.
+/// Why data is unusable, and which cluster it belongs to.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
-    /// Why.
+    /// The reason.
     pub reason: Reason,
-    /// The same in words.
+    /// A human-readable description of the reason.
     pub message: String,
     /// Identity of the directory, if it can be read.
     pub incarnation: Option<Uuid>,
     /// Cluster that the data belongs to, if that can be read.
     pub cluster: Option<Uuid>,
-    /// The ring that it holds, if that can be read.
+    /// The stored ring, if it can be read.
     pub ring: Option<SignedRing>,
 }
 
-/// Why a directory could not be opened, or its data not taken over.
+/// Error from opening a data directory or adopting its data.
 #[derive(Debug, thiserror::Error)]
 pub enum VolumeError {
-    /// The directory.
+    /// An error from the directory.
     #[error("opening the data directory: {0}")]
     Directory(#[from] DirectoryError),
-    /// The storage engine.
+    /// An error from the storage engine.
     #[error(transparent)]
     Engine(#[from] EngineError),
 }
 
 impl Volume {
-    /// Opens a data directory for a node of this cluster, or makes one. What a node has left that was let go from its ring is
-    /// removed.
+    /// Opens or creates a data directory for a node of `cluster`. The data of a node that has retired from its ring is deleted.
     ///
     /// # Errors
-    /// [`VolumeError`] when another start may help; what lasts makes it [unusable](Volume::Unusable).
+    /// Fails with [`VolumeError`] if a restart may help. A permanent problem makes the volume [unusable](Volume::Unusable)
+    /// instead.
     pub fn open(path: &Path, cluster: Uuid, options: &FjallOptions) -> Result<Self, VolumeError> {
         let opened = DataDirectory::open(path).and_then(|directory| Ok((directory.cluster()?, directory)));
         let (theirs, mut directory) = match opened {
@@ -74,7 +74,8 @@ impl Volume {
         if theirs.is_none() {
             directory.bind_cluster(cluster)?;
         } else if FjallEngine::is_absent(&directory.data()) {
-            // Somebody has removed it. What is filled again must not go on under the name of what is gone.
+            // The data was deleted externally. Start a new incarnation, so that the empty node is not mistaken for the one that
+            // had the data.
             let before = directory.incarnation();
             directory.renew()?;
             tracing::warn!(%before, now = %directory.incarnation(), "the data is gone; this node starts as a new member");
@@ -102,7 +103,8 @@ impl Volume {
                 let (directory, engine) = (Some(directory), Some(engine));
                 return Ok(Self::Unusable(Box::new(Unusable { report, directory, engine })));
             }
-            // It was made for a cluster that never had a ring; or a crash came between the two steps of taking it over.
+            // Either the directory was created for a cluster that never had a ring, or the process crashed between the two steps
+            // of `take_over`.
             directory.bind_cluster(cluster)?;
         }
         if !is_retired(&engine)? {
@@ -123,11 +125,11 @@ impl Volume {
 }
 
 impl Report {
-    /// Whether the data can be taken over with this ring: it carries on the one that is held. A cluster keeps its hash key for
-    /// good, and no two have the same.
+    /// Checks that the data can be adopted with `ring`, which must continue the stored ring. That is the case if they have the
+    /// same hash key, because a cluster's hash key is unique and never changes.
     ///
     /// # Errors
-    /// Why not, in words.
+    /// Fails with a human-readable reason.
     pub fn check(&self, cluster: Uuid, ring: &SignedRing) -> Result<(), String> {
         if self.reason != Reason::OtherCluster {
             return Err(self.message.clone());
@@ -144,13 +146,14 @@ impl Report {
 }
 
 impl Unusable {
-    /// Makes the data that of the ring's cluster, which has been [checked](Report::check). Opened again, it is usable.
+    /// Adopts the data for the cluster of `ring`, which must have been [checked](Report::check). The volume is usable when it is
+    /// reopened.
     ///
     /// # Errors
-    /// [`VolumeError`]. Half done, the next [`Volume::open`] does the rest.
+    /// Fails with [`VolumeError`]. If only the first step succeeded, the next [`Volume::open`] completes the adoption.
     pub fn take_over(self, cluster: Uuid, ring: &SignedRing) -> Result<(), VolumeError> {
         let (Some(directory), Some(engine)) = (self.directory, self.engine) else { return Ok(()) };
-        // The ring first: without one, it could not be told any more whose data this is.
+        // Store the ring first: after a crash between the two steps, it shows which cluster the data belongs to.
         ring_state::store(&engine, ring)?;
         directory.bind_cluster(cluster)?;
         tracing::info!(before = ?self.report.cluster, now = %cluster, "took over the data of another cluster");
@@ -207,7 +210,7 @@ mod tests {
 
     const KEY: Bytes = Bytes::from_static(b"12345678key");
 
-    /// A directory with a ring and an item of this cluster.
+    /// Creates a data directory with a ring and one key of `cluster`. Returns its incarnation.
     fn written(path: &Path, cluster: Uuid) -> Uuid {
         let (directory, engine) = usable(path, cluster);
         ring_state::store(&engine, &ring(cluster, directory.incarnation(), 7)).unwrap();
@@ -216,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn data_of_another_cluster_is_taken_over_with_the_ring_that_carries_on_its_own() {
+    fn data_of_another_cluster_is_adopted_only_with_a_ring_that_continues_its_own() {
         let place = tempfile::tempdir().unwrap();
         let (old, new) = (Uuid::new_v4(), Uuid::new_v4());
         let incarnation = written(place.path(), old);
@@ -246,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_whose_data_is_gone_goes_on_under_another_name() {
+    fn directory_with_deleted_data_gets_a_new_incarnation() {
         let (place, cluster) = (tempfile::tempdir().unwrap(), Uuid::new_v4());
         let before = written(place.path(), cluster);
         std::fs::remove_dir_all(place.path().join("data")).unwrap();
@@ -256,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn a_takeover_that_was_cut_off_is_completed() {
+    fn interrupted_adoption_is_completed_on_open() {
         let place = tempfile::tempdir().unwrap();
         let (old, new) = (Uuid::new_v4(), Uuid::new_v4());
         let incarnation = written(place.path(), old);
@@ -267,14 +270,14 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_without_data_is_anybodys() {
+    fn empty_directory_is_usable_by_any_cluster() {
         let place = tempfile::tempdir().unwrap();
         drop(usable(place.path(), Uuid::new_v4()));
         drop(usable(place.path(), Uuid::new_v4()));
     }
 
     #[test]
-    fn what_cannot_be_read_is_reported_and_left() {
+    fn unreadable_directory_is_reported_and_left_unchanged() {
         for (file, text, reason) in [
             ("incarnation", "?", Reason::Damaged),
             ("cluster", "?", Reason::Damaged),

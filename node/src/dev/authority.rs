@@ -1,4 +1,4 @@
-//! What the operator is to the nodes of a cluster, on this machine: issues their certificates and signs their rings.
+//! The operator's security tasks for a dev ring: issues the nodes' certificates and signs their rings.
 
 use super::files::{Directory, Settings};
 use annulus_node::net::{self, Connector};
@@ -13,19 +13,19 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Longer than anyone runs a ring like this: nothing is renewed.
+/// Certificates are never renewed, so their lifetime is longer than any dev ring is expected to run.
 const VALIDITY: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// Nodes start and end with their supervisor, and each start makes new certificates. The key that signs rings stays, since nodes keep the
-/// ring that they were given, and show it to programs that make backups.
+/// Certificate authority and ring signer of a dev ring. Each start issues new certificates, because the nodes start and stop with
+/// their supervisor. The ring signing key is persisted, because nodes store their signed ring and serve it to backup tools.
 pub struct Authority {
     /// Opens connections to the nodes.
     pub connector: Connector,
-    /// `None`: nodes use no TLS.
+    /// `None` if the nodes do not use TLS.
     signer: Option<RingSigner>,
 }
 
-/// The key that signs the rings of a directory.
+/// Loads the directory's ring signing key, or creates it.
 fn signer(directory: &Directory) -> anyhow::Result<RingSigner> {
     let path = directory.root().join("ring.key");
     let kept = std::fs::read_to_string(&path).ok().and_then(|key| RingSigner::load(&key).ok());
@@ -58,7 +58,7 @@ impl Authority {
         Ok(Self { connector, signer: Some(signer) })
     }
 
-    /// The document of a ring, with a signature if nodes ask for one.
+    /// Serializes a ring, and signs it if the nodes use TLS.
     pub fn sign(&self, ring: &Ring) -> anyhow::Result<SignedRing> {
         let mut signed = SignedRing::unsigned(to_json(ring));
         if let Some(signer) = &self.signer {

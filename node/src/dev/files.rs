@@ -1,4 +1,4 @@
-//! What a dev ring keeps in its directory.
+//! The files in the directory of a dev ring.
 
 use annulus_proto::v1::SignedRing;
 use anyhow::{Context, bail};
@@ -8,23 +8,23 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use uuid::Uuid;
 
-/// Settings of a ring that stay as they are.
+/// Settings that do not change while the ring runs.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Settings {
     pub cluster: Uuid,
     pub resp_port: u16,
     pub partitions: u32,
-    /// Replication factor to begin with, and the quorums that go with it.
+    /// Initial replication factor. `r` and `w` are its quorums.
     pub n: u8,
     pub r: u8,
     pub w: u8,
-    /// Bytes a second that each node sends, and receives, at most by copying.
+    /// Rate limit for copying data between nodes, for each node and direction.
     #[serde(skip)]
     pub copy_bytes_per_second: u64,
-    /// Users of clients.
+    /// ACL file with the users for clients.
     #[serde(default)]
     pub acl_file: Option<PathBuf>,
-    /// Whether nodes use no TLS.
+    /// Whether TLS is disabled.
     #[serde(skip)]
     pub insecure: bool,
     /// The data level that is requested.
@@ -35,13 +35,13 @@ pub struct Settings {
 /// The desired size of a ring, which can change while it runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RequestedSize {
-    /// How many nodes.
+    /// Number of nodes.
     pub nodes: usize,
     /// Replication factor.
     pub n: u8,
 }
 
-/// The supervisor's last words.
+/// The latest status that the supervisor has published.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Status {
     pub pid: u32,
@@ -83,7 +83,7 @@ pub struct Ports {
 }
 
 impl Settings {
-    /// Where node `ordinal` listens.
+    /// Returns the addresses on which node `ordinal` listens.
     pub fn ports(&self, ordinal: u32) -> anyhow::Result<Ports> {
         let at = |offset: u32| {
             let port = u32::from(self.resp_port) + offset + ordinal;
@@ -113,7 +113,7 @@ impl Directory {
         &self.root
     }
 
-    /// One supervisor for each directory.
+    /// Locks the directory, so that only one supervisor runs in it.
     pub fn lock(&self) -> anyhow::Result<fs::File> {
         let file = fs::File::create(self.root.join("lock"))?;
         if file.try_lock().is_err() {
@@ -126,7 +126,7 @@ impl Directory {
         self.root.join(format!("node-{ordinal}"))
     }
 
-    /// Ordinals of the nodes whose data is here.
+    /// Returns the ordinals of the nodes that have a data directory here.
     pub fn nodes(&self) -> anyhow::Result<Vec<u32>> {
         let mut ordinals = Vec::new();
         for entry in fs::read_dir(&self.root)? {
@@ -142,7 +142,7 @@ impl Directory {
         self.root.join(format!("node-{ordinal}.log"))
     }
 
-    /// What the nodes are given to know each other by.
+    /// Returns the directory of the TLS credentials with which the nodes authenticate each other.
     pub fn credentials(&self) -> PathBuf {
         self.root.join("tls")
     }
@@ -151,7 +151,7 @@ impl Directory {
         self.root.join("ring.json")
     }
 
-    /// The settings kept here, or these from now on.
+    /// Returns `new`, with the cluster UID, partition count and n of the stored settings. If none are stored, stores `new`.
     pub fn settings_or(&self, new: Settings) -> anyhow::Result<Settings> {
         let path = self.root.join("settings.json");
         if !path.exists() {
@@ -195,7 +195,7 @@ impl Directory {
         self.replace("status.json", &serde_json::to_vec_pretty(status)?)
     }
 
-    /// Never half written: to the side, synced, then renamed.
+    /// Replaces a file atomically: writes a temporary file, syncs it, and renames it.
     fn replace(&self, name: &str, content: &[u8]) -> anyhow::Result<()> {
         let aside = self.root.join(format!("{name}.new"));
         fs::write(&aside, content)?;

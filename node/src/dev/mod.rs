@@ -1,8 +1,8 @@
-//! `annulus-node dev`: a ring of real nodes on this machine, each a process of its own, without Kubernetes.
+//! `annulus-node dev`: a ring of real nodes on this machine, each in its own process, without Kubernetes.
 //!
-//! The supervisor does what the operator does on a cluster, with the same claim, moves and proof: it watches the nodes,
-//! publishes rings, and starts and stops processes. Its wish and its last words are files in the directory, so that
-//! `dev scale` and `dev status` are other processes.
+//! The supervisor takes the role of the operator and uses the same planner: it monitors the nodes, publishes rings, and starts
+//! and stops processes. The desired size and the latest status are files in the ring's directory, so that `dev scale` and `dev
+//! status` can run as separate processes.
 
 mod authority;
 mod files;
@@ -29,80 +29,79 @@ pub struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Change the number of nodes of a running ring and watch the data move.
+    /// Change the number of nodes of a running ring, and show the progress of rebalancing.
     Scale {
-        /// Number of nodes from now on.
+        /// New number of nodes.
         nodes: usize,
-        /// Replication factor n from now on; as before if absent.
+        /// New replication factor n. Default: unchanged.
         #[arg(long)]
         replication_factor: Option<u8>,
         /// Directory of the ring.
         #[arg(long)]
         dir: PathBuf,
-        /// Return at once instead of when the data has moved.
+        /// Return immediately instead of waiting for rebalancing to finish.
         #[arg(long)]
         no_wait: bool,
     },
-    /// Show the nodes of a running ring and what moves.
+    /// Show the nodes of a running ring and the progress of rebalancing.
     Status {
         /// Directory of the ring.
         #[arg(long)]
         dir: PathBuf,
-        /// As JSON.
+        /// Print the status as JSON.
         #[arg(long)]
         json: bool,
     },
 }
 
-/// Flags of a ring that is run.
+/// Flags for running a ring.
 #[derive(clap::Args)]
 struct Run {
-    /// How many nodes. A directory that already has a ring keeps the number it was scaled to last, unless this is
-    /// given.
+    /// Number of nodes. Default: the last size of the ring in --dir, or the replication factor for a new ring.
     #[arg(long)]
     nodes: Option<usize>,
-    /// RESP port of node 0; node i has this port + i, and + 1000, + 2000, + 3000 for gRPC, peers and HTTP.
+    /// RESP port of node 0. Node i uses this port + i, and adds 1000 for gRPC, 2000 for peers and 3000 for HTTP.
     #[arg(long, default_value_t = 7001)]
     resp_port: u16,
-    /// Directory for the data of all nodes; made if it is not there.
+    /// Directory for the data of all nodes. It is created if it does not exist.
     #[arg(long)]
     dir: Option<PathBuf>,
-    /// Replication factor n of a new ring; at most the number of nodes.
+    /// Replication factor n of a new ring. It must not exceed the number of nodes.
     #[arg(long, default_value_t = 3)]
     replication_factor: u8,
-    /// Replicas a read asks; a majority if absent.
+    /// Read quorum r: the number of replicas that a read queries. Default: a majority.
     #[arg(long)]
     read: Option<u8>,
-    /// Replicas that must have a write; a majority if absent.
+    /// Write quorum w: the number of replicas that must store a write before it is acknowledged. Default: a majority.
     #[arg(long)]
     write: Option<u8>,
-    /// Number of partitions of a new ring, a power of two.
+    /// Number of partitions of a new ring. It must be a power of two.
     #[arg(long, default_value_t = 1024)]
     partitions: u32,
     /// Data level to create the ring with or raise it to. It is never lowered. Default: the newest for a new ring.
     #[arg(long, value_parser = clap::value_parser!(u32).range(i64::from(LEVEL_FIRST)..=i64::from(LEVEL_NEWEST)))]
     data_level: Option<u32>,
-    /// Bytes a second that each node sends, and receives, at most by copying.
+    /// Rate limit for copying data between nodes, in bytes per second. It applies to each node, in each direction.
     #[arg(long, default_value_t = COPY_BYTES_PER_SECOND)]
     max_bytes_per_second: u64,
-    /// Users of clients, in the format of a Redis ACL file. Absent: clients need no login.
+    /// Redis ACL file that defines the users. Without it, clients do not have to authenticate.
     #[arg(long)]
     acl_file: Option<PathBuf>,
-    /// Have the nodes speak unencrypted with each other, and offer no TLS to clients.
+    /// Disable TLS, both between nodes and for clients.
     #[arg(long)]
     insecure: bool,
-    /// Write sample items, read and write them all the time, and say what can be tried.
+    /// Load sample keys, read and write them continuously, and print some commands to try.
     #[arg(long, conflicts_with = "acl_file")]
     sample_load: bool,
-    /// Had an effect in earlier releases.
+    /// Has no effect. Accepted for compatibility with earlier releases.
     #[arg(long, hide = true)]
     flush_allowed: bool,
-    /// Had an effect in earlier releases.
+    /// Has no effect. Accepted for compatibility with earlier releases.
     #[arg(long, hide = true)]
     parallel_moves: Option<usize>,
 }
 
-/// Runs a ring, or speaks with one that runs.
+/// Runs a ring, or executes a subcommand on a running one.
 pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
     let reported = match arguments.command {
         Some(Command::Scale { nodes, replication_factor, dir, no_wait }) => {
@@ -113,7 +112,7 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
     };
     let has_no_reader = |error: &std::io::Error| error.kind() == std::io::ErrorKind::BrokenPipe;
     match reported {
-        // Whoever read has seen enough, as `head` has.
+        // The reader has closed the pipe, as `head` does. That is not an error.
         Err(error) if error.downcast_ref().is_some_and(has_no_reader) => Ok(()),
         reported => reported,
     }

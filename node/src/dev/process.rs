@@ -1,4 +1,4 @@
-//! One node's process: started, watched, ended.
+//! Starts, monitors and stops the process of one node.
 
 use super::files::{Directory, Ports, Settings};
 use annulus_node::memory::available_bytes;
@@ -15,8 +15,8 @@ use std::time::Duration;
 use tokio::process::{Child, Command};
 use tonic::transport::Channel;
 
-/// How long a node may take to answer, and how much more for each with which it shares the processors: a ring begins only once all
-/// have answered.
+/// Timeout for calls to a node, and an additional allowance for each node that shares the CPUs. The ring is created only after
+/// all nodes have responded, so the timeout must grow with their number.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 const CALL_TIMEOUT_PER_NODE: Duration = Duration::from_millis(200);
 const STOP_MAX: Duration = Duration::from_secs(25);
@@ -53,7 +53,7 @@ impl Node {
         self.child.id()
     }
 
-    /// Starts the process again if it has ended, as a kubelet would. Returns whether it did.
+    /// Restarts the process if it has exited, as a kubelet would. Returns whether it was restarted.
     pub fn keep_running(&mut self, directory: &Directory, settings: &Settings) -> anyhow::Result<bool> {
         if self.child.try_wait()?.is_none() {
             return Ok(false);
@@ -62,18 +62,18 @@ impl Node {
         Ok(true)
     }
 
-    /// What the node says of itself; `None` if it does not answer.
+    /// Returns the node's status, or `None` if it does not respond.
     pub async fn status(&self) -> Option<NodeStatus> {
         call(self.call_timeout, self.client.clone().status(StatusRequest {})).await.ok()
     }
 
-    /// Hands the node a ring. One that does not answer gets it from its peers, or from the file when it starts.
+    /// Sends a ring to the node. A node that does not respond gets the ring from its peers, or from the ring file when it starts.
     pub async fn install(&self, ring: SignedRing) {
         let request = InstallRingRequest { ring: Some(ring) };
         let _ = call(self.call_timeout, self.client.clone().install_ring(request)).await;
     }
 
-    /// Asks the process to end and waits until it has.
+    /// Sends SIGTERM to the process and waits for it to exit. Kills it after `STOP_MAX`.
     pub async fn stop(mut self) -> anyhow::Result<()> {
         if let Some(pid) = self.child.id().and_then(|pid| i32::try_from(pid).ok()) {
             kill(Pid::from_raw(pid), Signal::SIGTERM).context("ending a node")?;
@@ -108,7 +108,7 @@ fn spawn(directory: &Directory, settings: &Settings, ordinal: u32, ports: Ports)
         .stdin(Stdio::piped())
         .stdout(Stdio::null())
         .stderr(log)
-        // Signals from the terminal go to the supervisor alone, which ends the nodes in good order.
+        // Signals from the terminal must reach only the supervisor, which then stops the nodes gracefully.
         .process_group(0)
         .spawn()
         .with_context(|| format!("starting {}", name(ordinal)))
@@ -118,15 +118,15 @@ fn wanted_nodes(directory: &Directory) -> u32 {
     directory.wish().map_or(1, |wish| u32::try_from(wish.nodes.max(1)).unwrap_or(u32::MAX))
 }
 
-/// A node's share of the processors, at least one: threads beyond that only wake each other. What the environment says
-/// comes first.
+/// Returns a node's share of the CPUs, at least one: more threads would only add context switches. `TOKIO_WORKER_THREADS` takes
+/// precedence.
 fn worker_threads(directory: &Directory) -> usize {
     let told = std::env::var("TOKIO_WORKER_THREADS").ok().and_then(|told| told.parse().ok());
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
     told.unwrap_or(processors / wanted_nodes(directory) as usize).max(1)
 }
 
-/// A node's share of the memory, in bytes. What the environment says comes first.
+/// Returns a node's share of the memory, in bytes. `ANNULUS_MEMORY_BYTES` takes precedence.
 fn memory_bytes(directory: &Directory) -> String {
     let share = available_bytes() / u64::from(wanted_nodes(directory));
     std::env::var("ANNULUS_MEMORY_BYTES").unwrap_or_else(|_| share.to_string())

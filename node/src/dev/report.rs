@@ -1,16 +1,16 @@
-//! `dev scale` and `dev status`: telling a running ring what is wanted, and people what it does.
+//! `dev scale` and `dev status`: set the desired size of a running ring, and print its status.
 
 use super::files::{Directory, RequestedSize, Status};
 use anyhow::bail;
 use std::io::{Write, stdout};
 use std::time::Duration;
 
-/// Pause between two looks at a ring that is scaled.
+/// Interval between polls of a ring that is being scaled.
 const LOOK_PAUSE: Duration = Duration::from_millis(300);
-/// After so many looks without progress it is told what the ring waits for.
+/// Number of polls without progress after which the reasons for waiting are printed.
 const HELD_UP_LOOKS: u32 = 10;
 
-/// Writes the wish and, unless told otherwise, waits until the ring has followed it.
+/// Writes the desired size and, unless `no_wait` is set, waits until the ring has reached it.
 pub async fn scale(directory: &Directory, nodes: usize, n: Option<u8>, no_wait: bool) -> anyhow::Result<()> {
     let Some(before) = directory.status()?.wish else { bail!("the ring has not started yet") };
     let wish = RequestedSize { nodes, n: n.unwrap_or(before.n) };
@@ -40,7 +40,7 @@ pub async fn scale(directory: &Directory, nodes: usize, n: Option<u8>, no_wait: 
         unchanged = if now == last { unchanged + 1 } else { 0 };
         match unchanged {
             0 => writeln!(stdout(), "{now}")?,
-            // Short waits are no news.
+            // Short waits are normal, and are not reported.
             HELD_UP_LOOKS => print_waits(&status)?,
             _ => {}
         }
@@ -51,7 +51,7 @@ pub async fn scale(directory: &Directory, nodes: usize, n: Option<u8>, no_wait: 
     }
 }
 
-/// Prints the nodes and what moves.
+/// Prints the nodes and the progress of rebalancing.
 pub fn status(directory: &Directory, json: bool) -> anyhow::Result<()> {
     let status = directory.status()?;
     if json {

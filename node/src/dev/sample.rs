@@ -1,4 +1,5 @@
-//! `dev --sample-load`: items for a ring that is tried out, and reads and writes that go on while it is scaled or hurt.
+//! `dev --sample-load`: sample keys for a demo ring, and reads and writes that continue while it is scaled or its nodes are
+//! killed.
 
 use super::files::Settings;
 use anyhow::ensure;
@@ -10,14 +11,14 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 
 const ITEMS: usize = 20_000;
-/// What is written before anything is answered.
+/// Number of pipelined writes in each batch.
 const BATCH: usize = 500;
 const VALUE_BYTES: usize = 500;
-/// Between a write with a read and the next.
+/// Delay after each pair of a write and a read.
 const PAUSE: Duration = Duration::from_millis(5);
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
-/// Waits for the ring, fills it, says what can be tried with it, and reads and writes until the process ends.
+/// Waits for the ring, loads the sample keys, prints commands to try, and then reads and writes until the process exits.
 pub async fn run(dir: PathBuf, settings: Settings) {
     if let Err(error) = fill_and_use(&dir, &settings).await {
         eprintln!("the sample load ended: {error:#}");
@@ -39,7 +40,7 @@ async fn fill_and_use(dir: &Path, settings: &Settings) -> anyhow::Result<()> {
     }
     introduce(dir, settings)?;
     let mut number = 0;
-    // A client of a node that is stopped or gone goes on at the next.
+    // If its node is stopped or removed, the client fails over to the next one.
     for node in (0..u32::from(settings.n)).cycle() {
         if let Ok(mut client) = Client::connect(settings.ports(node)?.resp).await {
             while client.write(number..number + 1).await.is_ok() && client.read(number / 2).await.is_ok() {
@@ -54,7 +55,7 @@ async fn fill_and_use(dir: &Path, settings: &Settings) -> anyhow::Result<()> {
 
 fn introduce(dir: &Path, settings: &Settings) -> anyhow::Result<()> {
     let (first, last) = (settings.ports(0)?, settings.ports(u32::from(settings.n) - 1)?);
-    // The ring goes on when nobody reads this.
+    // The ring keeps running if standard output is closed.
     let _ = writeln!(
         std::io::stdout(),
         "\n{ITEMS} items are written, and a client goes on reading and writing. The ring: http://{}/ui\n\n\
@@ -73,7 +74,7 @@ fn introduce(dir: &Path, settings: &Settings) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Speaks RESP's inline commands, which are lines.
+/// A minimal client that sends RESP inline commands, one per line.
 struct Client {
     stream: BufReader<TcpStream>,
 }

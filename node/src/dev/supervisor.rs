@@ -1,4 +1,4 @@
-//! The supervisor's loop: ask the nodes, have the planner decide what comes next, do it.
+//! The supervisor's reconcile loop: query the nodes, let the planner choose the next action, and execute it.
 
 use super::authority::Authority;
 use super::files::{Directory, NodeLine, RequestedSize, Settings, Status};
@@ -14,12 +14,13 @@ use std::collections::BTreeMap;
 use std::io::{Write, stdout};
 use std::time::{Duration, Instant};
 
-/// A node that ends this often before there is a ring will not start at all.
+/// Maximum number of node restarts before the first ring exists. More indicate that a node cannot start at all.
 const EARLY_ENDS_MAX: u32 = 3;
 const TICK: Duration = Duration::from_millis(300);
-/// Least time between two rings: each has all nodes flush it before they answer by it.
+/// Minimum interval between two rings, because each node must sync a ring to disk before it serves with it.
 const RING_PAUSE: Duration = Duration::from_secs(1);
-/// A ring at rest is looked at after this time for each pair of nodes: every look has every node ask every other whether it is there.
+/// Polling interval of a stable ring, per pair of nodes. It grows with the number of pairs because each poll makes every node
+/// probe every other.
 const REST_PER_PAIR: Duration = Duration::from_millis(20);
 const REST_MAX: Duration = Duration::from_secs(30);
 const NODE: &str = "node";
@@ -33,14 +34,14 @@ struct Supervisor {
     processes: Processes,
     /// When a ring was last published.
     published: Option<Instant>,
-    /// How often nodes had to be started again before all had answered once.
+    /// Number of node restarts before the first ring was created.
     early_ends: u32,
     at_target: AtTarget,
-    /// While the wish is this one, and all processes run, there is nothing to do until then.
+    /// Reconciling is skipped until this time, provided that the desired size is still this one and all processes are running.
     rests: Option<(RequestedSize, Instant)>,
 }
 
-/// How things were when the current target was set: what the minimum is reckoned from.
+/// The state when the current target was set, from which the minimum amount of data to move is computed.
 #[derive(Clone, Copy, Default)]
 struct AtTarget {
     target_epoch: u64,
@@ -71,7 +72,7 @@ pub async fn run(directory: Directory, settings: Settings) -> anyhow::Result<()>
         match supervisor.tick().await {
             Ok(ready) if ready && !said_ready => {
                 said_ready = true;
-                // The ring goes on when nobody reads what it says.
+                // The ring keeps running if standard output is closed.
                 let _ = supervisor.print_ready();
             }
             Ok(_) => {}
@@ -90,18 +91,19 @@ pub async fn run(directory: Directory, settings: Settings) -> anyhow::Result<()>
 }
 
 impl Supervisor {
-    /// In a large ring a look takes all nodes some time; as much is left to them.
+    /// Returns the delay after a poll that took `look`. In a large ring a poll loads all nodes, so they get as much time again
+    /// for other work.
     fn pause_after(&self, look: Duration) -> Duration {
         look.min(self.rest()).max(TICK)
     }
 
-    /// Pause between two looks at a ring at rest.
+    /// Returns the polling interval of a stable ring.
     fn rest(&self) -> Duration {
         let pairs = self.nodes.len() * self.nodes.len() / 2;
         (REST_PER_PAIR * u32::try_from(pairs).unwrap_or(u32::MAX)).min(REST_MAX)
     }
 
-    /// One look and one step. Returns whether every wanted node serves.
+    /// Observes the nodes and executes at most one action. Returns whether all desired nodes are serving.
     async fn tick(&mut self) -> anyhow::Result<bool> {
         let n = self.settings.n;
         let wish = self.directory.wish().unwrap_or(RequestedSize { nodes: usize::from(n), n });
@@ -139,11 +141,11 @@ impl Supervisor {
         Ok(Desired { delete_on_scale_in: true, level: self.settings.data_level, ..desired })
     }
 
-    /// Starts and ends processes, so that as many run as the planner has decided. Returns whether they did already.
+    /// Starts and stops processes to match the count that the planner has chosen. Returns whether they already matched it.
     async fn run_nodes(&mut self, desired: &Desired) -> anyhow::Result<bool> {
         let mut all_ran = self.nodes.len() == self.processes.count as usize;
         if self.processes.count == 0 {
-            // Just started. A node that was leaving is still needed.
+            // The supervisor has just started. Run all members of the ring, because a node that was leaving is still needed.
             let members = self.processes.ring.iter().flat_map(|ring| &ring.members);
             let named = members.filter_map(|member| desired.ordinal(&member.name)).map(|ordinal| ordinal + 1);
             self.processes.count = named.fold(desired.replicas, u32::max);
@@ -181,7 +183,7 @@ impl Supervisor {
             ordinal: node.ordinal,
             peer_address: node.ports.peer.to_string(),
             client_address: node.ports.resp.to_string(),
-            // All share one disk, whose size is no reason to keep nodes.
+            // All nodes share one disk, so its size must not block a scale-in.
             status: statuses.get(&node.ordinal).map(|said| NodeStatus { disk_bytes_total: 0, ..said.clone() }),
         });
         let mut observed = self.processes.observed(desired, nodes, self.directory.nodes()?);
@@ -189,7 +191,7 @@ impl Supervisor {
         Ok(observed)
     }
 
-    /// Does what the planner has decided, but for starting and ending processes: that comes with the next look.
+    /// Executes the planner's action. Processes are started and stopped in the next tick, by `run_nodes`.
     async fn perform(&mut self, desired: &Desired, action: &Action, observed: &Observed) -> anyhow::Result<()> {
         match action {
             Action::PublishRing { ring, change } if change.retargeted => {
@@ -203,7 +205,7 @@ impl Supervisor {
             Action::ReplaceVolume { pod, why, .. } => {
                 let ordinal = desired.ordinal(pod).context("a node without an ordinal")?;
                 eprintln!("{pod} is filled anew from the others: {why}");
-                // It starts again, with an empty directory, at the next look.
+                // The next tick restarts the node with an empty directory.
                 if let Some(node) = self.nodes.remove(&ordinal) {
                     node.stop().await?;
                 }
@@ -220,7 +222,7 @@ impl Supervisor {
         Ok(())
     }
 
-    /// Hands the ring to every node that has an older one; nothing is waited for.
+    /// Sends the ring to every node that has an older one. Failures are ignored.
     async fn hand_over(&self, statuses: &BTreeMap<u32, NodeStatus>) -> anyhow::Result<()> {
         let Some(ring) = &self.processes.ring else { return Ok(()) };
         let is_behind = |node: &&Node| statuses.get(&node.ordinal).is_some_and(|status| status.epoch < ring.epoch);

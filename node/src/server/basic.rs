@@ -1,5 +1,5 @@
-//! Logging in with each request, as HTTP has it: `authorization: Basic base64(user:password)`, by RFC 7617. A Kubernetes
-//! `ServiceAccount`, whose name has colons, sends its token alone: `authorization: Bearer token`, by RFC 6750.
+//! HTTP authentication, which is sent with each request: `authorization: Basic base64(user:password)` (RFC 7617). The name of a
+//! Kubernetes `ServiceAccount` contains colons, so it sends only its token: `authorization: Bearer token` (RFC 6750).
 
 use annulus_redis::clients::audit::Audit;
 use annulus_redis::{Acl, Login, account_of};
@@ -7,7 +7,7 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use std::net::SocketAddr;
 
-/// User of a request; `None`: one without any rights.
+/// Authenticates a request. Returns `None` if its credentials are invalid, or are required and missing.
 pub(super) fn log_in(
     acl: &Acl,
     audit: &Audit,
@@ -26,7 +26,7 @@ pub(super) fn log_in(
     login.ok()
 }
 
-/// Name and password.
+/// Parses the user name and password from an `authorization` header.
 fn credentials(authorization: &[u8]) -> Option<(Vec<u8>, Vec<u8>)> {
     if let Some((scheme, token)) = authorization.split_at_checked(7)
         && scheme.eq_ignore_ascii_case(b"bearer ")
@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_and_passwords_are_read() {
+    fn authorization_header_is_parsed_into_name_and_password() {
         let read = |text: &str| {
             let (name, password) = credentials(text.as_bytes())?;
             Some((String::from_utf8(name).unwrap(), String::from_utf8(password).unwrap()))

@@ -1,7 +1,8 @@
 //! The gRPC front end: `annulus.v1.KeyValue`, `grpc.health.v1.Health` and reflection.
 //!
-//! Where RESP shows the last writer's value, gRPC shows all siblings and the causal context to put with. Users and what they
-//! may do are the same. Health and reflection are open: they tell whether the node is ready, and the contract.
+//! RESP returns the value of the last write, whereas gRPC returns all siblings and the causal context for the next put. Users and
+//! permissions are the same for both. Health and reflection need no authentication: they reveal only whether the node is ready,
+//! and the API definition.
 
 mod access;
 mod bounded;
@@ -32,20 +33,20 @@ use tonic::transport::Server;
 use tonic_health::pb::health_server::HealthServer;
 use tonic_reflection::server::Error as ReflectionError;
 
-/// Room that a message has beyond its key and value, in bytes.
+/// Allowance for the fields of a message other than its key and value, in bytes.
 const MESSAGE_SLACK_BYTES: usize = 64 << 10;
-/// Longest message of a request that is answered without a login: it holds a name.
+/// Maximum size of a request that needs no authentication. It contains only a name.
 const OPEN_MESSAGE_BYTES_MAX: usize = 4 << 10;
-/// Most requests of one connection under way at once.
+/// Maximum number of concurrent requests on one connection.
 const STREAMS_MAX: u32 = 1024;
-/// Connections that say nothing for so long are asked whether they live.
+/// Idle time after which a connection is sent a keepalive ping.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The services. Fails when the descriptors built into the binary cannot be read.
+/// Builds the services. Fails if the descriptors embedded in the binary cannot be parsed.
 fn routes(store: Arc<dyn KeyValue>, acl: Arc<Acl>, metrics: &Metrics) -> Result<Routes, ReflectionError> {
     let limits = store.limits();
     let request_timeout = limits.request_timeout;
-    // A batch, or the siblings of a key, may take as much room as the requests and replies of a RESP connection.
+    // A batch, or the siblings of a key, may be as large as the request and reply buffers of a RESP connection.
     let received_max = limits.connection_request_bytes_max.max(limits.value_bytes_max + MESSAGE_SLACK_BYTES);
     let sent_max = limits.connection_reply_bytes_max.max(limits.value_bytes_max + MESSAGE_SLACK_BYTES);
     let health = HealthServer::new(health::Health::new(store.clone()));
@@ -54,7 +55,7 @@ fn routes(store: Arc<dyn KeyValue>, acl: Arc<Acl>, metrics: &Metrics) -> Result<
         .max_decoding_message_size(received_max)
         .max_encoding_message_size(sent_max);
     let service = Bounded::new(service, metrics.front.memory.clone(), request_timeout);
-    // Around it, so that nothing is read of what a stranger sends.
+    // Authentication is the outer layer, so that the body of an unauthenticated request is never read.
     let service = InterceptedService::new(service, access::Authentication::new(acl, metrics.front.clone()));
     let descriptors = || {
         tonic_reflection::server::Builder::configure()
@@ -69,10 +70,10 @@ fn routes(store: Arc<dyn KeyValue>, acl: Arc<Acl>, metrics: &Metrics) -> Result<
         .add_service(descriptors().build_v1alpha()?.max_decoding_message_size(OPEN_MESSAGE_BYTES_MAX)))
 }
 
-/// Serves the services on every connection that comes in, until `shutdown` is cancelled; requests under way are answered.
+/// Serves the services on all incoming connections until `shutdown` is cancelled, and then finishes in-flight requests.
 ///
 /// # Errors
-/// When the descriptors cannot be read, before anything is served, or when the transport fails.
+/// Fails at startup if the descriptors cannot be parsed, or later if the transport fails.
 pub async fn serve(
     incoming: Incoming,
     store: Arc<dyn KeyValue>,
@@ -99,10 +100,10 @@ pub async fn serve(
     Ok(server.serve_with_incoming_shutdown(incoming, shutdown.cancelled_owned()).await?)
 }
 
-/// Why the gRPC front end could not be served.
+/// Error from serving the gRPC front end.
 #[derive(Debug, thiserror::Error)]
 pub enum GrpcError {
-    /// The descriptors built into the binary cannot be read.
+    /// The descriptors embedded in the binary cannot be parsed.
     #[error("service descriptors: {0}")]
     Descriptors(#[from] ReflectionError),
     /// The transport failed.

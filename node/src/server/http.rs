@@ -1,5 +1,5 @@
-//! The HTTP front end: metrics for Prometheus, health for Kubernetes, and the ring drawn for people, who have to log in if
-//! clients have to.
+//! The HTTP front end: metrics for Prometheus, health probes for Kubernetes, and a web page that shows the ring. The page
+//! requires authentication if clients do.
 
 mod ring_page;
 
@@ -26,11 +26,11 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 const METRICS_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-/// The page loads nothing from elsewhere, and says so.
+/// Content security policy of the page, which loads nothing from other origins.
 const PAGE_POLICY: &str =
     "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; connect-src 'self'";
 
-/// Serves HTTP on every connection that comes in, until `shutdown` is cancelled; requests under way are answered.
+/// Serves HTTP on all incoming connections until `shutdown` is cancelled, and then finishes in-flight requests.
 pub async fn serve(
     incoming: Incoming,
     store: Arc<dyn Figures>,
@@ -42,12 +42,13 @@ pub async fn serve(
     serve_pages(incoming, router(store, acl, metrics), connections_max, shutdown).await;
 }
 
-/// The same for pages of another program. When there are too many connections the oldest is closed, so that probes get through.
+/// Serves the routes in `pages` until `shutdown` is cancelled. At the connection limit, the oldest connection is closed, so that
+/// probes always get through.
 pub async fn serve_pages(incoming: Incoming, pages: Router, connections_max: usize, shutdown: CancellationToken) {
     let limiter = ConnectionLimiter::new(connections_max);
     let service = pages.into_make_service_with_connect_info::<Remote>();
     let served = axum::serve(Connections { incoming, limiter }, service);
-    // Its errors are those of `accept`, which has none.
+    // Only `accept` could produce an error, and it never does.
     let _ = served.with_graceful_shutdown(shutdown.cancelled_owned()).await;
 }
 
@@ -67,7 +68,7 @@ fn router(store: Arc<dyn Figures>, acl: Arc<Acl>, metrics: Metrics) -> Router {
         .with_state(store)
 }
 
-/// Requires a user and its password; browsers ask for both.
+/// Requires a user name and password, for which browsers prompt.
 async fn for_users(State((acl, metrics)): State<(Arc<Acl>, Metrics)>, request: Request, next: Next) -> Response {
     let authorization = request.headers().get(header::AUTHORIZATION).map(|value| value.as_bytes());
     let from = request.extensions().get::<ConnectInfo<Remote>>().and_then(|ConnectInfo(Remote(from))| *from);
@@ -78,7 +79,7 @@ async fn for_users(State((acl, metrics)): State<(Arc<Acl>, Metrics)>, request: R
     (StatusCode::UNAUTHORIZED, challenge, "log in as a user of this cluster\n").into_response()
 }
 
-/// What Prometheus reads, as a page.
+/// Converts encoded metrics to an HTTP response for Prometheus.
 pub fn metrics_page(encoded: Result<String, std::fmt::Error>) -> Response {
     match encoded {
         Ok(body) => ([(header::CONTENT_TYPE, METRICS_TYPE)], body).into_response(),
@@ -106,11 +107,11 @@ async fn ring_json(State(store): State<Arc<dyn Figures>>) -> Response {
     axum::Json(ring_page::describe(store.ring().as_deref(), &store.overview(), &figures)).into_response()
 }
 
-/// Where a request comes from.
+/// The remote address of a request.
 #[derive(Clone, Copy, Debug)]
 struct Remote(Option<SocketAddr>);
 
-/// A stream of connections as axum wants it.
+/// Adapts a stream of connections to axum's `Listener`.
 struct Connections {
     incoming: Incoming,
     limiter: Arc<ConnectionLimiter>,
@@ -131,13 +132,14 @@ impl Listener for Connections {
             match self.incoming.next().await {
                 Some(Ok(io)) => {
                     let remote = Remote(io.ends().remote);
-                    // Nobody logs in for longer than a request, so there is a place for every connection.
+                    // HTTP authenticates requests, not connections, so the limiter can always evict a connection to admit a new
+                    // one.
                     if let Some(limited) = LimitedConnection::new(io, &self.limiter, Duration::MAX, |_, _| ()) {
                         return (limited, remote);
                     }
                 }
                 Some(Err(error)) => tracing::warn!(%error, "cannot accept an HTTP connection"),
-                // There will be no more; those that are open go on until the shutdown.
+                // The listener is closed. Open connections are served until shutdown.
                 None => std::future::pending().await,
             }
         }

@@ -1,4 +1,4 @@
-//! Places for connections of servers that own them.
+//! Connection limits for servers that manage their connections themselves, such as tonic and axum.
 
 use crate::net::BoxedIo;
 use annulus_redis::clients::connection_limiter::{ConnectionLimiter, ConnectionPermit};
@@ -11,9 +11,10 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Sleep, sleep};
 
-/// What requests know of their connection.
+/// Connection state that is available to each request.
 pub(super) trait ClientState: Unpin {
-    /// Whether the connection has to close because other clients need its memory. If not, its task is woken when it has to.
+    /// Returns whether the connection must close because other clients need its memory. If not, its task is woken when that
+    /// changes.
     fn is_evicted(&self, _: &Context<'_>) -> bool {
         false
     }
@@ -21,18 +22,18 @@ pub(super) trait ClientState: Unpin {
 
 impl ClientState for () {}
 
-/// A connection that is closed when its place or its memory is needed, or when there was no login in time.
+/// A connection that is closed when its slot in the limiter or its memory is needed, or if it does not authenticate in time.
 pub(super) struct LimitedConnection<T> {
     io: BoxedIo,
     permit: Arc<ConnectionPermit>,
-    /// What requests know of the connection.
+    /// Connection state that is available to each request.
     pub(super) client: T,
-    /// When it ends; `None` after a login.
+    /// The authentication deadline, or `None` after authentication.
     end: Option<Pin<Box<Abortable<Sleep>>>>,
 }
 
 impl<T: ClientState> LimitedConnection<T> {
-    /// Takes a place for a connection; `None`: there is none, and the connection is closed.
+    /// Acquires a slot for a connection. If there is none, closes the connection and returns `None`.
     pub(super) fn new(
         io: BoxedIo,
         limiter: &Arc<ConnectionLimiter>,

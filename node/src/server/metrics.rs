@@ -1,11 +1,11 @@
-//! What a node tells Prometheus, and what its front ends count of that.
+//! The node's Prometheus metrics, including those of its front ends.
 
 use annulus_redis::clients::metrics::FrontMetrics;
 use prometheus_client::registry::Registry;
 use std::fmt;
 use std::sync::Arc;
 
-/// Everything that a node tells Prometheus.
+/// All Prometheus metrics of a node.
 #[derive(Clone, Debug)]
 pub struct Metrics {
     registry: Arc<Registry>,
@@ -13,17 +13,17 @@ pub struct Metrics {
 }
 
 impl Metrics {
-    /// What the front ends count, beside what is in the registry already.
+    /// Adds the front ends' metrics to those already in `registry`.
     #[must_use]
     pub fn new(front: Arc<FrontMetrics>, mut registry: Registry) -> Self {
         registry.register_collector(Box::new(front.clone()));
         Self { registry: Arc::new(registry), front }
     }
 
-    /// The text that Prometheus reads.
+    /// Encodes the metrics in the OpenMetrics text format.
     ///
     /// # Errors
-    /// None that is known of: writing to a string does not fail.
+    /// Does not fail in practice, because it writes to a string.
     pub fn encode(&self) -> Result<String, fmt::Error> {
         let mut text = String::new();
         prometheus_client::encoding::text::encode(&mut text, &self.registry).map(|()| text)

@@ -1,4 +1,4 @@
-//! What clients and people connect to beside RESP: gRPC and HTTP.
+//! The front ends other than RESP: gRPC and HTTP.
 
 mod basic;
 pub mod grpc;

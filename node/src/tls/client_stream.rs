@@ -1,4 +1,4 @@
-//! The connection of a client, which speaks TLS if its first byte says so.
+//! A client connection that detects from its first byte whether it uses TLS.
 
 use super::Tls;
 use crate::net::{BoxedIo, Io};
@@ -10,17 +10,17 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_rustls::server::TlsStream;
 
-/// First byte of a TLS connection: a record of the handshake. No Redis command and no HTTP/2 connection begins with it.
+/// First byte of a TLS connection: the record type of a handshake. No Redis command or HTTP/2 connection starts with it.
 const TLS_BYTE: u8 = 0x16;
 
-/// A handshake under way.
+/// A handshake in progress.
 pub(super) type Handshake = BoxFuture<'static, io::Result<TlsStream<BoxedIo>>>;
 
-/// See the module.
+/// A client connection with or without TLS.
 pub(super) struct ClientStream {
     state: State,
     tls: Arc<Tls>,
-    /// TLS is required: the error for other clients before they are disconnected.
+    /// If TLS is required, the error that is sent to a plaintext client before it is disconnected.
     refusal: Option<&'static [u8]>,
 }
 
@@ -37,8 +37,8 @@ impl ClientStream {
         Self { state: State::Silent(io), tls, refusal }
     }
 
-    /// The stream below, once it is known what it is. Clients speak first in every protocol served here, so writing waits
-    /// for that too.
+    /// Returns the underlying stream once its protocol is known. Writes wait for this too, which is safe because the client sends
+    /// first in every protocol served here.
     fn poll_open(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Pin<&mut dyn Io>>> {
         loop {
             match &mut self.state {
@@ -64,14 +64,14 @@ impl ClientStream {
         }
     }
 
-    /// What a connection is that begins with this byte; `None`: it has ended without any.
+    /// Chooses the protocol from the connection's first byte. `first` is `None` if the connection was closed without any data.
     fn decide(&mut self, first: Option<u8>, cx: &mut Context<'_>) -> io::Result<()> {
         let State::Silent(mut io) = std::mem::replace(&mut self.state, State::Failed) else { return Ok(()) };
         io.unread(first.as_slice());
         self.state = match (first, self.refusal) {
             (Some(TLS_BYTE), _) => State::Handshake(self.tls.accept_client(io)),
             (Some(_), Some(refusal)) => {
-                // There is room for it: nothing was written before.
+                // The write cannot block, because the socket's send buffer is still empty.
                 let _ = Pin::new(&mut io).poll_write(cx, refusal);
                 return Err(io::Error::new(io::ErrorKind::PermissionDenied, "the client does not speak TLS"));
             }
@@ -103,7 +103,7 @@ impl AsyncWrite for ClientStream {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // Nothing was written before.
+        // Until the stream is open, there is nothing to flush.
         match &mut self.state {
             State::Open(io) => Pin::new(io).poll_flush(cx),
             _ => Poll::Ready(Ok(())),
@@ -126,7 +126,7 @@ impl AsyncWrite for ClientStream {
         ready!(self.poll_open(cx))?.poll_write_vectored(cx, bufs)
     }
 
-    /// Both kinds of streams do.
+    /// Both plain and TLS streams support vectored writes.
     fn is_write_vectored(&self) -> bool {
         true
     }

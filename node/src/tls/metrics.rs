@@ -9,17 +9,17 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use std::fmt;
 use std::time::Duration;
 
-/// Certificates are renewed ten days before they run out; one that has less left than this was not.
+/// Certificates are renewed ten days before they expire, so less remaining time than this means that renewal has failed.
 const RENEWAL_LATE: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// Without any key.
+/// Omits all keys.
 impl fmt::Debug for Tls {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str("Tls")
     }
 }
 
-/// Tells how the credentials of a node fare.
+/// Exports the state of the node's credentials.
 impl Collector for Tls {
     fn encode(&self, mut encoder: DescriptorEncoder) -> Result<(), fmt::Error> {
         let in_a_week = UnixTime::since_unix_epoch(Duration::from_secs(UnixTime::now().as_secs()) + RENEWAL_LATE);

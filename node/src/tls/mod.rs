@@ -1,6 +1,6 @@
-//! TLS: mutual between the members of a cluster, and offered to clients on the ports that they use anyway.
+//! TLS: mutual between the members of a cluster, and offered to clients on their usual ports.
 //!
-//! It is put around connections where they are made and taken; what speaks over them does not know of it.
+//! Connections are wrapped where they are opened and accepted, so the protocols on top are unaware of TLS.
 
 mod client_stream;
 mod metrics;
@@ -26,43 +26,44 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio_rustls::{LazyConfigAcceptor, TlsAcceptor, TlsConnector};
 use tokio_stream::wrappers::ReceiverStream;
 
-/// How long a handshake may take.
+/// Timeout for a handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Most handshakes of the peer port at once. Beyond that the oldest gives way: those that mean well take milliseconds.
+/// Maximum number of concurrent handshakes on the peer port. Beyond that, the oldest is aborted, because legitimate handshakes
+/// take only milliseconds.
 const HANDSHAKES_MAX: usize = 256;
-/// Handshakes that a member begins at once. Each takes processor time at both ends: where many members start together, they would
-/// else all take so long that none ends in time.
+/// Maximum number of concurrent outgoing handshakes. Each uses CPU time at both ends, so without a limit, all of them could time
+/// out when many members start together.
 const OWN_HANDSHAKES_MAX: usize = 4;
-/// Pause between two looks at the folder of credentials.
+/// Interval between checks of the credentials directory for changes.
 const RELOAD_PAUSE: Duration = Duration::from_secs(5);
 
-/// Another certificate than this node's own, for clients.
+/// A certificate to present to clients instead of this node's own.
 #[derive(Clone, Debug, Default)]
 pub struct ForClients {
-    /// Where it is.
+    /// Directory that contains it.
     pub folder: PathBuf,
-    /// The names for which it is shown, such as `*.example.com`; clients that ask for another one are shown the node's own. Empty: it is
-    /// shown for all names.
+    /// The server names for which it is presented, such as `*.example.com`. Clients that request another name get the node's own
+    /// certificate. If this is empty, it is presented for all names.
     pub names: Vec<String>,
 }
 
-/// The credentials of this node, and how they fare.
+/// This node's credentials and their reload status.
 pub struct Tls {
     credentials: Reloading,
-    /// What clients are shown in the place of this node's own certificate, once there is a good one.
+    /// The certificate that clients get instead of this node's own, once a valid one has been loaded.
     clients: Option<ServerCertificate>,
     /// See [`ForClients`].
     names: Arc<[String]>,
     renewals: [Renewal; 2],
-    /// Connections to the peer port that ended in the handshake.
+    /// Number of connections to the peer port whose handshake failed.
     refused: Counter,
 }
 
-/// How the last look at a folder has ended.
+/// The result of the last reload of a certificate.
 struct Renewal {
-    /// Whom the certificate is shown to.
+    /// To whom the certificate is presented: nodes or clients.
     shown_to: &'static str,
-    /// Why what is there cannot be used, so that the certificate before stays in force.
+    /// Why the files on disk are unusable. The previous certificate then stays in use.
     error: Mutex<Option<String>>,
 }
 
@@ -86,11 +87,11 @@ impl Renewal {
 }
 
 impl Tls {
-    /// Reads the folder of a member of this cluster, and, if there is one, that of the certificate for clients.
+    /// Reads this member's credentials from `folder`, and the certificate for clients if one is configured.
     ///
     /// # Errors
-    /// [`PkiError`] when the member's credentials cannot be used. Without a good certificate for clients they are shown the
-    /// member's own.
+    /// Fails with [`PkiError`] if the member's credentials are unusable. An unusable certificate for clients is not an error:
+    /// clients get the member's own instead.
     pub fn open(folder: PathBuf, clients: Option<ForClients>, cluster: &str) -> Result<Arc<Self>, PkiError> {
         let credentials = Reloading::open(folder, cluster, UnixTime::now())?;
         let (folder, names) = clients.map(|clients| (clients.folder, clients.names)).unzip();
@@ -113,7 +114,7 @@ impl Tls {
         }
     }
 
-    /// Why certificates that this node was given are not in use, if so.
+    /// Returns why a configured certificate is not in use, if that is the case.
     #[must_use]
     pub fn error(&self) -> Option<String> {
         let errors = self.renewals.iter().filter_map(|Renewal { shown_to, error }| {
@@ -122,19 +123,19 @@ impl Tls {
         errors.reduce(|all, error| format!("{all}; {error}"))
     }
 
-    /// [`annulus_pki::Bundle::fingerprint`] of the credentials in force.
+    /// Returns the [`annulus_pki::Bundle::fingerprint`] of the current credentials.
     #[must_use]
     pub fn fingerprint(&self) -> String {
         self.credentials().fingerprint()
     }
 
-    /// What rings are signed by.
+    /// Returns the public keys that verify ring signatures.
     #[must_use]
     pub fn ring_keys(&self) -> RingKeys {
         self.credentials.current().ring_keys.clone()
     }
 
-    /// Takes up what changes in the folder, again and again. Connections that are open stay open.
+    /// Periodically reloads changed credentials. Open connections are not affected.
     pub async fn follow(self: Arc<Self>) {
         loop {
             tokio::time::sleep(RELOAD_PAUSE).await;
@@ -142,14 +143,14 @@ impl Tls {
         }
     }
 
-    /// Opens connections to other nodes as one of them.
+    /// Returns a connector that authenticates to other nodes with this node's certificate.
     #[must_use]
     pub fn connector(self: &Arc<Self>, connect: Connector) -> Connector {
         let tls = self.clone();
         connector(move || tls.credentials.current().member_client.clone(), connect)
     }
 
-    /// Hands out the connections of other members, each with its role, until the result is dropped.
+    /// Yields the authenticated connections of other members, each with its role, until the returned stream is dropped.
     #[must_use]
     pub fn accept_members(self: &Arc<Self>, mut incoming: Incoming) -> Incoming {
         let tls = self.clone();
@@ -205,7 +206,7 @@ impl Tls {
         None
     }
 
-    /// Uses TLS with clients that begin with it. Where it is required, others get `refusal`.
+    /// Uses TLS with clients that start a handshake. If TLS is required, other clients are sent `refusal` and disconnected.
     #[must_use]
     pub fn accept_clients(
         self: &Arc<Self>,
@@ -226,7 +227,7 @@ impl Tls {
         Box::pin(incoming.map(move |accepted| accepted.map(&detect)))
     }
 
-    /// Begins the handshake of a client.
+    /// Starts the handshake with a client.
     fn accept_client(&self, io: BoxedIo) -> client_stream::Handshake {
         let other = self.clients.as_ref().and_then(ServerCertificate::configuration);
         let (own, names) = (self.credentials().client_server.clone(), self.names.clone());
@@ -248,13 +249,13 @@ impl Tls {
     }
 }
 
-/// Whether a name in a certificate, such as `*.example.com`, is for this host.
+/// Returns whether a name in a certificate, such as `*.example.com`, matches `host`.
 fn covers(name: &str, host: &str) -> bool {
     let host = if name.starts_with("*.") { host.find('.').map_or("", |at| &host[at..]) } else { host };
     name.trim_start_matches('*').eq_ignore_ascii_case(host)
 }
 
-/// Opens connections to nodes as the member whose configuration `client` is.
+/// Returns a connector that opens TLS connections to nodes, with the configuration that `client` returns.
 #[must_use]
 pub fn connector(client: impl Fn() -> Arc<ClientConfig> + Send + Sync + 'static, connect: Connector) -> Connector {
     let turns = Arc::new(Semaphore::new(OWN_HANDSHAKES_MAX));
@@ -265,7 +266,8 @@ pub fn connector(client: impl Fn() -> Arc<ClientConfig> + Send + Sync + 'static,
             let turn = match turns.try_acquire() {
                 Ok(turn) => turn,
                 Err(_) => {
-                    // A host that is away takes no turn, and one that is there keeps no connection on which nothing comes yet.
+                    // Connecting first keeps an unreachable host from occupying a permit. Close the connection while waiting, so
+                    // that a reachable host is not left with an idle one.
                     drop(io);
                     let turn = turns.acquire().await.map_err(io::Error::other)?;
                     io = connect(address).await?;
@@ -288,7 +290,7 @@ mod tests {
     use super::covers;
 
     #[test]
-    fn a_wildcard_stands_for_one_label() {
+    fn wildcard_matches_exactly_one_label() {
         assert!(covers("store.example.com", "Store.example.com"));
         assert!(covers("*.example.com", "store.example.com"));
         assert!(!covers("*.example.com", "example.com") && !covers("*.example.com", "a.b.example.com"));

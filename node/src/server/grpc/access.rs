@@ -1,7 +1,7 @@
-//! Who a request comes from, and whether that user may do what it asks for.
+//! Authentication and authorization of gRPC requests.
 //!
-//! A user names itself with each request, by the metadata `authorization: Basic base64(user:password)`. What it may do is
-//! what it may do over RESP, judged by the command that does the same there.
+//! Each request carries its credentials in the metadata `authorization: Basic base64(user:password)`. It is allowed if the user
+//! may execute the equivalent RESP command.
 
 use super::connection::Client;
 use crate::server::basic;
@@ -12,7 +12,7 @@ use std::sync::Arc;
 use tonic::service::Interceptor;
 use tonic::{Request, Status};
 
-/// Finds the user of each request before its message is read.
+/// Authenticates each request before its message is read.
 #[derive(Clone)]
 pub(super) struct Authentication {
     acl: Arc<Acl>,
@@ -50,13 +50,13 @@ impl Interceptor for Authentication {
 pub(super) struct Caller(Arc<User>);
 
 impl Caller {
-    /// The one that [`Authentication`] has found.
+    /// Returns the user that [`Authentication`] has attached to the request.
     pub(super) fn of<T>(request: &Request<T>) -> Result<Self, Status> {
         let caller = request.extensions().get::<Self>().cloned();
         caller.ok_or_else(|| Status::unauthenticated("the request has no user"))
     }
 
-    /// Whether it may carry out this RESP command.
+    /// Checks that the user may execute this RESP command.
     pub(super) fn may(&self, command: &[Bytes]) -> Result<(), Status> {
         self.0.may(command).map_err(Status::permission_denied)
     }

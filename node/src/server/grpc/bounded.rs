@@ -1,9 +1,9 @@
-//! Requests and replies of gRPC in the memory that all clients share, by the rules that RESP has: each connection may hold a
-//! part of what is free, and whoever holds nothing one reply.
+//! Charges gRPC requests and replies to the memory budget that all clients share. The rules are the same as for RESP: each
+//! connection may use a share of the free memory, and a connection that uses none may always have one reply.
 //!
-//! A request counts from its first byte until its reply is begun, and each part of a reply until the socket has taken it:
-//! HTTP/2 keeps what a slow client has yet to take. A read for whose reply there is no room waits; what does not fit is
-//! refused, and nothing is written. A connection that does not read its replies is closed when others need the memory.
+//! A request is charged from its first byte until its reply starts. Each frame of a reply is charged until it is written to the
+//! socket, because HTTP/2 buffers it for a slow client. A read waits until there is memory for its reply. A request that does not
+//! fit is rejected, and writes nothing. A connection that does not read its replies is closed when others need the memory.
 
 use super::connection::Client;
 use super::service;
@@ -26,19 +26,19 @@ use tower::Service;
 const FULL: &str = "clients hold all memory there is for them; nothing was written, try again later";
 /// Methods whose replies are small.
 const WRITES: [&str; 2] = ["Put", "Delete"];
-/// While a read is under way its reply may be here as often as this: its own replica's and another's.
+/// Number of copies of a value that may be in memory during a read: the local replica's and another replica's.
 const COPIES: usize = 2;
-/// A read that has memory for its reply is not refused for a request of up to this size, in bytes.
+/// Once memory is reserved for a read's reply, a request of up to this many bytes is accepted without a further check.
 const READ_REQUEST_BYTES: usize = 4 << 10;
-/// How often a read that waits for room looks whether there is any.
+/// Interval at which a waiting read checks for free memory.
 const LOOK_PAUSE: Duration = Duration::from_millis(5);
 
-/// `annulus.v1.KeyValue`, whose requests and replies are counted.
+/// `annulus.v1.KeyValue` with memory accounting for its requests and replies.
 #[derive(Clone)]
 pub(super) struct Bounded {
     inner: KeyValueServer<service::Service>,
     memory: Arc<Memory>,
-    /// How long a read waits for room.
+    /// How long a read waits for memory.
     wait_max: Duration,
 }
 
@@ -74,14 +74,14 @@ impl Service<http::Request<Body>> for Bounded {
             };
             let admitted_bytes = if writes { 0 } else { READ_REQUEST_BYTES };
             let mut request = request.map(|body| Body::new(Received { body, held: held.clone(), admitted_bytes }));
-            // What answers it adds what it gathers.
+            // The handler adds the results that it accumulates to this reservation.
             request.extensions_mut().insert(held.clone());
             Ok(inner.call(request).await?.map(|body| Body::new(Sent { body, held })))
         })
     }
 }
 
-/// Room for the reply that a read will probably have.
+/// Reserves memory for the expected size of a read's reply. Returns `None` if none is available within `wait_max`.
 async fn room(account: &Arc<Account>, wait_max: Duration) -> Option<Held> {
     let since = Instant::now();
     loop {
@@ -96,11 +96,11 @@ async fn room(account: &Arc<Account>, wait_max: Duration) -> Option<Held> {
     }
 }
 
-/// The message of a request.
+/// The body of a request, charged as it is received.
 struct Received {
     body: Body,
     held: Arc<Held>,
-    /// How much more of it is accepted without a check.
+    /// Number of further bytes that are accepted without a check.
     admitted_bytes: usize,
 }
 
@@ -131,7 +131,7 @@ impl HttpBody for Received {
     }
 }
 
-/// A reply. From its first part on only what the client has yet to take is held.
+/// The body of a reply. From its first frame on, only the bytes that the client has not read are charged.
 struct Sent {
     body: Body,
     held: Arc<Held>,
@@ -163,7 +163,7 @@ impl HttpBody for Sent {
     }
 }
 
-/// Part of a reply that the client has yet to take.
+/// A frame of a reply that the client has not read yet.
 struct Untaken {
     data: Bytes,
     held: Held,

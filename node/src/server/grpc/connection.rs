@@ -1,4 +1,4 @@
-//! What requests know of their connection.
+//! Connection state that is available to each request.
 
 use crate::server::limited_connection::{ClientState, LimitedConnection};
 use annulus_redis::clients::connection_limiter::ConnectionPermit;
@@ -10,14 +10,14 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::task::Context;
 use tonic::transport::server::Connected;
 
-/// The other end of a connection.
+/// The client of a connection.
 #[derive(Clone, Debug)]
 pub(super) struct Client {
-    /// Where it is.
+    /// Remote address.
     pub(super) address: Option<SocketAddr>,
-    /// What it holds.
+    /// The connection's memory account.
     pub(super) account: Arc<Account>,
-    /// Kept once a request was from a user.
+    /// The connection's slot in the limiter. It cannot be taken away after a request has authenticated.
     pub(super) permit: Arc<ConnectionPermit>,
     _open: Arc<Open>,
 }

@@ -1,4 +1,4 @@
-//! Between messages and the coordinator's types.
+//! Conversions between gRPC messages and the coordinator's types.
 
 use annulus_proto::v1::{DeleteRequest, GetResponse, PutRequest, Quorum, ScanItem, Sibling};
 use annulus_redis::store::{Causality, Consistency, Write};
@@ -6,7 +6,7 @@ use bytes::Bytes;
 use dynamo::object::{Context, Kind, Object, Payload, original_string, stored_string};
 use tonic::Status;
 
-/// How a request wants its read or write done.
+/// Converts a request's quorum to consistency options.
 pub(super) fn consistency(quorum: Option<Quorum>) -> Result<Consistency, Status> {
     let quorum = quorum.unwrap_or_default();
     let replicas = u8::try_from(quorum.replicas)
@@ -15,7 +15,7 @@ pub(super) fn consistency(quorum: Option<Quorum>) -> Result<Consistency, Status>
     Ok(Consistency { read: replicas, write: replicas, strict: quorum.strict, ..Consistency::default() })
 }
 
-/// The write that a put asks for.
+/// Converts a put request to a write.
 pub(super) fn put_write(request: &PutRequest, now_ms: u64) -> Result<Write, Status> {
     let causality = match (request.overwrite, request.context.is_empty()) {
         (true, false) => {
@@ -31,7 +31,7 @@ pub(super) fn put_write(request: &PutRequest, now_ms: u64) -> Result<Write, Stat
     Ok(Write { payload: Payload::Bytes(stored_string(request.value.clone())), expires_at_ms, causality })
 }
 
-/// The write that a delete asks for.
+/// Converts a delete request to a write.
 pub(super) fn delete_write(request: &DeleteRequest) -> Result<Write, Status> {
     let causality = match request.context.is_empty() {
         true => Causality::Overwrite,
@@ -40,7 +40,7 @@ pub(super) fn delete_write(request: &DeleteRequest) -> Result<Write, Status> {
     Ok(Write { payload: Payload::Tombstone, expires_at_ms: None, causality })
 }
 
-/// All values of an object, and its context.
+/// Builds a response with all values of an object and its causal context.
 pub(super) fn get_response(object: &Object, now_ms: u64) -> Result<GetResponse, Status> {
     if object.visible(now_ms).is_some_and(|visible| visible.kind != Kind::String) {
         return Err(Status::failed_precondition(
@@ -50,14 +50,14 @@ pub(super) fn get_response(object: &Object, now_ms: u64) -> Result<GetResponse, 
     Ok(GetResponse { siblings: siblings(object, now_ms, true), context: object.context().encode() })
 }
 
-/// A key with its values; a set or a hash has none here. `None` when there is no such key.
+/// Builds a scan item with a key's values. A collection has no values here. Returns `None` if the key does not exist.
 pub(super) fn scan_item(key: Bytes, object: &Object, now_ms: u64, keys_only: bool) -> Option<ScanItem> {
     let siblings = siblings(object, now_ms, !keys_only);
     (!siblings.is_empty() || object.visible(now_ms).is_some()).then_some(ScanItem { key, siblings })
 }
 
-/// Tombstones and expired values are no siblings to a reader: the context stands for them. A counter is one value, and a collection
-/// none.
+/// Returns the siblings that a reader sees. Tombstones and expired values are omitted, and are covered only by the context. A
+/// counter is a single value, and a collection has none.
 fn siblings(object: &Object, now_ms: u64, values: bool) -> Vec<Sibling> {
     if object.visible(now_ms).is_some_and(|visible| visible.kind != Kind::String) {
         return Vec::new();

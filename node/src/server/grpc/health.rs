@@ -1,4 +1,4 @@
-//! `grpc.health.v1.Health`: serving when the node is ready.
+//! `grpc.health.v1.Health`: reports `SERVING` when the node is ready.
 
 use annulus_redis::store::KeyValue;
 use futures::Stream;
@@ -11,12 +11,12 @@ use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_server;
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
-/// How often a watched status is looked at.
+/// Polling interval for a watched status.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
-/// Services that have a status; the empty name stands for the node.
+/// Services that have a status. The empty name means the whole node.
 const KNOWN: [&str; 2] = ["", "annulus.v1.KeyValue"];
 
-/// The service over a store.
+/// The health service of a store.
 pub(super) struct Health {
     store: Arc<dyn KeyValue>,
 }

@@ -23,21 +23,21 @@ use std::sync::Arc;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-/// Commands by which the users' rules judge what is asked for here.
+/// The RESP commands whose ACL rules apply to the gRPC methods.
 const GET: Bytes = Bytes::from_static(b"get");
 const SET: Bytes = Bytes::from_static(b"set");
 const DEL: Bytes = Bytes::from_static(b"del");
 const SCAN: Bytes = Bytes::from_static(b"scan");
 
-/// Operations of one batch on the store at once.
+/// Maximum number of operations of one batch that execute concurrently.
 const BATCH_AT_ONCE_MAX: usize = 256;
-/// Most operations of one batch.
+/// Maximum number of operations in one batch.
 const BATCH_OPERATIONS_MAX: usize = 10_000;
-/// Items of a page unless told otherwise, and most of them.
+/// Default and maximum number of items in a page.
 const PAGE_ITEMS_DEFAULT: u32 = 1000;
 const PAGE_ITEMS_MAX: u32 = 10_000;
 
-/// The service over a store.
+/// The key-value service of a store.
 pub(super) struct Service {
     store: Arc<dyn KeyValue>,
     metrics: Arc<FrontMetrics>,
@@ -84,7 +84,7 @@ impl Service {
         Ok(DeleteResponse { existed: written.existed })
     }
 
-    /// Tells clients that listen to events of keys what was done to one.
+    /// Publishes keyspace events for a key, if there are subscribers.
     fn tell(&self, key: &Bytes, events: &[&str]) {
         if self.store.broker().events.is_any() {
             let events: Vec<_> = events.iter().map(|name| KeyEvent::new(stored(key), name)).collect();
@@ -105,7 +105,8 @@ impl Service {
         OperationResult { result: Some(result.unwrap_or_else(failed)) }
     }
 
-    /// As many at once as their results may take together, by what others have taken of late.
+    /// Executes a batch. Concurrency is limited so that the results in flight fit in the reply limit, estimated from the size of
+    /// recent replies.
     async fn batch(&self, caller: &Caller, held: &Held, request: BatchRequest) -> Result<BatchResponse, Status> {
         if request.operations.len() > BATCH_OPERATIONS_MAX {
             let message =
@@ -134,7 +135,7 @@ impl Service {
         Ok(BatchResponse { results })
     }
 
-    /// A page without the keys that the caller may not read.
+    /// Returns a page of keys, omitting those that the caller may not read.
     async fn scan(&self, caller: &Caller, request: ScanRequest) -> Result<ScanResponse, Status> {
         caller.may(&[SCAN, Bytes::new()])?;
         let items_max = match request.items_max {
@@ -154,7 +155,7 @@ impl Service {
         Ok(ScanResponse { items: items.collect(), next: page.next.unwrap_or_default() })
     }
 
-    /// Counts a request, and wraps its outcome.
+    /// Records a request in the metrics, and wraps its result in a response.
     async fn counted<T>(
         &self,
         method: usize,
@@ -169,7 +170,7 @@ impl Service {
     }
 }
 
-/// What a key is stored as: all keys here are of database 0, whatever they look like.
+/// Returns the stored form of a key. All gRPC keys are in database 0, whatever bytes they start with.
 fn stored(key: &Bytes) -> Bytes {
     Database::default().stored(key)
 }

@@ -1,12 +1,12 @@
-//! Failures as gRPC says them.
+//! Maps request errors to gRPC status codes.
 
 use annulus_redis::store::RequestError;
 use tonic::{Code, Status};
 
-/// The status of a request that was not carried out.
+/// Returns the status for a failed request.
 ///
-/// UNAVAILABLE and DEADLINE_EXCEEDED leave open whether a write was stored; with RESOURCE_EXHAUSTED, INVALID_ARGUMENT
-/// and FAILED_PRECONDITION nothing was.
+/// After UNAVAILABLE or DEADLINE_EXCEEDED, a write may or may not have been stored. After RESOURCE_EXHAUSTED, INVALID_ARGUMENT or
+/// FAILED_PRECONDITION, nothing was stored.
 pub(super) fn status(error: &RequestError) -> Status {
     let code = match error {
         RequestError::NoRing | RequestError::Unavailable { .. } | RequestError::Uncertain(_) => Code::Unavailable,

@@ -1,4 +1,4 @@
-//! The ring as a page: what it shows, as JSON, and the page that draws it.
+//! The web page that draws the ring, and the JSON that it displays.
 
 use annulus_proto::v1::NodeFigures;
 use annulus_redis::store::Overview;
@@ -8,15 +8,15 @@ use dynamo::ring::{Member, MemberState, Phase, Ring, RingView};
 use serde::Serialize;
 use std::collections::BTreeMap;
 
-/// The page; it asks for the ring every second.
+/// Returns the page, which polls the ring every second.
 pub(super) fn html() -> axum::response::Html<&'static str> {
     axum::response::Html(include_str!("ring.html"))
 }
 
-/// What the page draws.
+/// The data that the page displays.
 #[derive(Debug, Default, PartialEq, Serialize)]
 pub(super) struct RingPage {
-    /// Zero: this node has no ring yet.
+    /// Zero if this node has no ring yet.
     epoch: u64,
     partitions: usize,
     /// n, r and w.
@@ -32,12 +32,12 @@ struct MemberRow {
     address: String,
     zone: Option<String>,
     state: &'static str,
-    /// Whether the node that serves the page reaches it.
+    /// Whether the node that serves the page can reach this member.
     reachable: bool,
-    /// Partitions that it owns, and those that it stores.
+    /// Number of partitions that it owns. `held` is the number that it stores.
     owned: usize,
     held: usize,
-    /// What it says of itself; absent: it did not answer in time.
+    /// The member's statistics, or `None` if it did not respond in time.
     figures: Option<Figures>,
 }
 
@@ -51,7 +51,7 @@ struct Figures {
     disk_total: u64,
 }
 
-/// Partitions that are copied from one member to another now. Both are places in `members`.
+/// Partitions that are being copied from one member to another. `from` and `to` are indexes into `members`.
 #[derive(Debug, PartialEq, Serialize)]
 struct Flow {
     from: usize,
@@ -59,16 +59,16 @@ struct Flow {
     partitions: usize,
 }
 
-/// How far a rebalance is, in copies of partitions.
+/// Progress of a rebalance, counted in partition copies.
 #[derive(Debug, PartialEq, Serialize)]
 struct Rebalance {
-    /// Names it: the epoch in which it began.
+    /// The epoch in which the rebalance started, which identifies it.
     target_epoch: u64,
     copies: usize,
     copies_left: usize,
 }
 
-/// The ring as this node sees it, with the figures of the nodes that have answered.
+/// Describes the ring as this node sees it, with the statistics of the nodes that have responded.
 pub(super) fn describe(view: Option<&RingView>, overview: &Overview, figures: &[NodeFigures]) -> RingPage {
     let Some(view) = view else { return RingPage::default() };
     let ring = view.ring();
@@ -118,8 +118,8 @@ impl From<&NodeFigures> for Figures {
     }
 }
 
-/// Counts the partitions under way between each two members. A copy comes from the member that it replaces or, where the
-/// list only grows, from the owner.
+/// Counts the partitions that are being copied between each pair of members. A copy is attributed to the member that it replaces
+/// or, if the preference list only grows, to the owner.
 fn flows(ring: &Ring) -> Vec<Flow> {
     let mut counts: BTreeMap<(MemberIndex, MemberIndex), usize> = BTreeMap::new();
     for placement in &ring.partitions {
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_comes_from_the_member_that_it_replaces_or_else_from_the_owner() {
+    fn flow_starts_at_the_replaced_member_or_else_at_the_owner() {
         let mut ring = ring();
         ring.partitions[0].pending = moving(Phase::Filling, &[2, 7]);
         ring.partitions[1].pending = moving(Phase::Filling, &[7, 2]);
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn figures_belong_to_the_incarnation_that_tells_them() {
+    fn figures_are_matched_to_members_by_incarnation() {
         let view = RingView::new(ring()).unwrap();
         let told = |number: u128, keys| NodeFigures {
             incarnation: bytes::Bytes::copy_from_slice(Uuid::from_u128(number).as_bytes()),
