@@ -1,5 +1,5 @@
-//! Categories of commands and subcommands, as Redis 7 has them: `-@dangerous` takes away here what it takes away there.
-//! A test compares them with those of a Redis server.
+//! ACL categories of commands and subcommands. They match Redis 7, so `-@dangerous` denies the same commands as it does there. A
+//! test compares them with those of a Redis server.
 
 use super::subcommands;
 use super::table::{Access, Id, Spec};
@@ -30,7 +30,7 @@ pub(crate) const CATEGORIES: [&str; 21] = [
     "scripting",
 ];
 
-/// Administrative commands and subcommands. Each is dangerous too.
+/// Administrative commands and subcommands. All of them are also in `@dangerous`.
 const ADMIN: &str = "lastsave role acl|deluser acl|dryrun acl|getuser acl|list acl|load acl|log acl|save acl|setuser \
                      acl|users client|kill client|list client|no-evict client|pause client|unblock client|unpause \
                      cluster|addslots cluster|addslotsrange cluster|bumpepoch cluster|count-failure-reports \
@@ -50,8 +50,9 @@ const READ: &str = "annulus|get memory|usage object|encoding object|freq object|
 const WRITE: &str = "function|delete function|flush function|load function|restore xgroup|create \
                      xgroup|createconsumer xgroup|delconsumer xgroup|destroy xgroup|setid";
 
-/// The command with its subcommand, if it is worth a line in the log: if it changes a node for everyone, ends connections, deletes
-/// everything, or tells of users. What monitoring asks for every few seconds is not.
+/// Returns the name of a command, with its subcommand, if it belongs in the audit log: it changes node-wide state, closes
+/// connections, deletes everything, or reveals information about users. Commands that monitoring polls every few seconds are not
+/// logged.
 pub(crate) fn audited(spec: &Spec, arguments: &[Bytes]) -> Option<String> {
     let audited: &[&str] = match spec.id {
         Id::Flushall | Id::Flushdb => return Some(spec.name.to_owned()),
@@ -66,7 +67,7 @@ pub(crate) fn audited(spec: &Spec, arguments: &[Bytes]) -> Option<String> {
     audited.contains(&subcommand).then(|| format!("{}|{subcommand}", spec.name))
 }
 
-/// Categories of a command, or of one of its subcommands.
+/// Returns the categories of a command, or of one of its subcommands.
 pub(crate) fn categories(spec: &Spec, subcommand: Option<&str>) -> Vec<&'static str> {
     let name = subcommand.map_or_else(|| spec.name.to_owned(), |subcommand| format!("{}|{subcommand}", spec.name));
     let within = |list: &str| list.split_whitespace().any(|of| of == name);
@@ -80,7 +81,7 @@ pub(crate) fn categories(spec: &Spec, subcommand: Option<&str>) -> Vec<&'static 
         Access::Read | Access::All => Some("read"),
         Access::Write => Some("write"),
     };
-    // Of a family that is one command to Redis's manual, the name alone is in no chapter.
+    // As in Redis, a container command without a subcommand is not in the category of its command group.
     let nowhere = (is_family && subcommand.is_none() && spec.name != "command") || name == "pubsub|help";
     let sorts = matches!(spec.id, Id::Sort | Id::SortRo);
     let chapter = if nowhere || sorts { None } else { chapter(spec) };

@@ -1,27 +1,27 @@
-//! What a command has changed at another server, as that server's stream to its replicas tells it.
+//! Determines which keys a command in another server's replication stream has changed.
 
 use super::table::{Access, Id, Spec};
 use crate::protocol::parse::integer;
 use bytes::Bytes;
 
-/// What a command has changed.
+/// The effect of a replicated command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ChangedKeys {
-    /// Nothing. The commands behind it are about the database of this number.
+    /// No keys changed. The following commands apply to the database with this number.
     Database(u64),
-    /// At most these keys, with their databases if they are not of the chosen one.
+    /// At most these keys changed. A key has a database number if it may be outside the selected database.
     Keys(Vec<(Option<u64>, Bytes)>),
-    /// Any keys.
+    /// Any key may have changed.
     All,
 }
 
-/// Commands that Annulus does not have, and that change at most the key behind their name. Those of modules do, too: what changes
-/// several has data that cannot be stored here.
+/// Unsupported commands that change at most the key in their first argument. Module commands are treated the same way: those that
+/// change several keys operate on data types that Annulus cannot store.
 const OF_ONE_KEY: &str = "expiremember expirememberat pexpirememberat vadd vrem vsetattr xcfgset";
-/// Commands that Annulus does not have, and that change no key.
+/// Unsupported commands that change no key.
 const OF_NO_KEY: &str = "replconf";
 
-/// What a command has changed. Commands that are not known may have changed anything.
+/// Returns the keys that a command may have changed. An unknown command may have changed any key.
 #[must_use]
 pub fn changed_keys(arguments: &[Bytes]) -> ChangedKeys {
     let Some(name) = arguments.first() else { return ChangedKeys::Keys(Vec::new()) };
@@ -38,7 +38,7 @@ pub fn changed_keys(arguments: &[Bytes]) -> ChangedKeys {
             let option = arguments.iter().skip(3).position(|word| word.eq_ignore_ascii_case(b"db"));
             ChangedKeys::Keys(vec![(option.and_then(|place| number(place + 4)), arguments[2].clone())])
         }
-        // A script names only some of its keys. Servers send what it has changed instead, unless they are told otherwise.
+        // A script need not declare all of its keys. By default, servers replicate its effects instead of the script.
         Id::Eval | Id::Evalsha | Id::Fcall => ChangedKeys::All,
         _ if spec.access == Access::Write => ChangedKeys::Keys(keys()),
         _ => ChangedKeys::Keys(Vec::new()),
@@ -59,7 +59,7 @@ fn of_others(name: &[u8], arguments: &[Bytes]) -> ChangedKeys {
 mod tests {
     use super::*;
 
-    /// The keys, each with its database where that is another one.
+    /// Formats the changed keys, each prefixed with its database number if it has one.
     fn told(line: &str) -> String {
         let arguments: Vec<Bytes> = line.split(' ').map(|word| Bytes::from(word.to_owned())).collect();
         let key = |(database, key): (Option<u64>, Bytes)| {
@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn the_keys_that_a_command_has_changed_are_found() {
+    fn changed_keys_of_commands_are_identified() {
         for (line, expected) in [
             ("SELECT 3", "database 3"),
             ("SET a 1 PXAT 5", "a"),
@@ -90,7 +90,7 @@ mod tests {
             ("XCLAIM a group consumer 0 1-1", "a"),
             ("HPEXPIREAT a 5 FIELDS 1 b", "a"),
             ("JSON.SET a $ 1", "a"),
-            // What is in the stream and changes nothing.
+            // Commands that appear in a replication stream but change no key.
             ("MULTI", ""),
             ("EXEC", ""),
             ("PING", ""),
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn what_names_no_keys_may_have_changed_all() {
+    fn commands_with_unknown_keys_may_change_all_keys() {
         for line in
             ["FLUSHALL", "flushdb async", "SWAPDB 0 1", "EVAL x 1 a", "FROBNICATE a", "SELECT x", "SET", "ANNULUS"]
         {

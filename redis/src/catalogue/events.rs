@@ -1,4 +1,4 @@
-//! What a command has done to its keys, in the words that Redis has for those who listen to events of keys.
+//! Derives the keyspace events of a command, with the event names that Redis uses.
 
 use super::changed_keys::{ChangedKeys, changed_keys};
 use super::table::{Id, Spec};
@@ -8,15 +8,18 @@ use crate::protocol::parse::integer;
 use bytes::Bytes;
 use std::collections::HashSet;
 
-/// Events that are told of a key that is gone by them, before its `del`. Others would have replaced what it held.
+/// Events that remove elements. If such a command empties its key, its event is published before `del`. Any other command that
+/// deletes its key would have overwritten it, and publishes only `del`.
 const TAKES: &str =
     "lpop rpop lrem ltrim srem spop hdel zrem zremrangebyscore zremrangebyrank zremrangebylex zpopmin zpopmax";
-/// Events by which a key is gone, and that say so.
+/// Events that already imply that the key is gone, so no `del` follows them.
 const ENDS: &str = "del rename_from move_from";
 
-/// Events of a command that has taken place, in Redis's order, but for those that the command [tells itself](crate::store::KeyValue::tell)
-/// since only it can know. `left`: whether a key is there, named as it is stored; `None`: the
-/// command has not written it, and there is no event.
+/// Returns the keyspace events of an executed command, in the same order as Redis. Excludes the events that only the command's
+/// handler can detect, which it [publishes itself](crate::store::KeyValue::tell).
+///
+/// `left` takes a stored key and returns whether it exists after the command. It returns `None` if the command did not write the
+/// key, which then has no event.
 pub(crate) fn events(
     database: Database,
     spec: &Spec,
@@ -41,7 +44,7 @@ fn is_among(names: &str, name: &str) -> bool {
     names.split(' ').any(|known| known == name)
 }
 
-/// Keys as they are stored, and what the command does to those that it writes.
+/// Returns the stored keys that the command may write, each with the name of its event.
 fn done(database: Database, spec: &Spec, arguments: &[Bytes]) -> Vec<(Bytes, &'static str)> {
     let both = |names: [(usize, &'static str); 2]| {
         names.map(|(place, name)| (database.stored(&arguments[place]), name)).to_vec()
@@ -68,7 +71,7 @@ fn done(database: Database, spec: &Spec, arguments: &[Bytes]) -> Vec<(Bytes, &'s
             if class_of(name).is_none() {
                 return Vec::new();
             }
-            // Only these write a key as often as they name it.
+            // Only these commands write a repeated key once for each occurrence.
             let (repeats, mut seen) = (matches!(spec.id, Id::Mset | Id::Msetnx | Id::Msetex), HashSet::new());
             let keys = spec.keys_of(arguments).filter(|&key| repeats || seen.insert(key));
             keys.map(|key| (database.stored(key), name)).collect()
@@ -76,9 +79,9 @@ fn done(database: Database, spec: &Spec, arguments: &[Bytes]) -> Vec<(Bytes, &'s
     }
 }
 
-/// The event of a command. Most have their own name, and some have none.
+/// Returns the event name of a command. For most commands it is the command's name, which is not always a valid event.
 fn name_of(spec: &Spec, arguments: &[Bytes]) -> &'static str {
-    // Which end LMPOP and the like take from stands behind the keys.
+    // In LMPOP and similar commands, the end to pop from follows the keys.
     let takes_from = |count_at: usize, word: &[u8]| {
         let count =
             arguments.get(count_at).and_then(|count| integer(count)).and_then(|count| usize::try_from(count).ok());
@@ -108,7 +111,7 @@ fn name_of(spec: &Spec, arguments: &[Bytes]) -> &'static str {
         Id::Hgetdel => "hdel",
         Id::Hgetex if has(b"persist") => "hpersist",
         Id::Hpexpire | Id::Hexpireat | Id::Hpexpireat | Id::Hgetex => "hexpire",
-        // Scores are no words.
+        // The options end at the first score, because a score is never an option name.
         Id::Zadd if arguments[2..].iter().take_while(|word| is_zadd_option(word)).any(|word| is_incr(word)) => {
             "zincr"
         }
@@ -134,7 +137,7 @@ fn is_zadd_option(word: &[u8]) -> bool {
         || [&b"nx"[..], b"xx", b"gt", b"lt", b"ch"].iter().any(|option| word.eq_ignore_ascii_case(option))
 }
 
-/// Whether a string is written together with the time when it expires.
+/// Whether the command writes a string together with an expiry time.
 fn sets_expiry(id: Id, arguments: &[Bytes]) -> bool {
     let options = match id {
         Id::Setex | Id::Psetex => return true,
@@ -152,7 +155,7 @@ fn is_time(option: &Bytes) -> bool {
     [&b"ex"[..], b"px", b"exat", b"pxat"].iter().any(|time| option.eq_ignore_ascii_case(time))
 }
 
-/// Whether a command replaces what each of its keys holds, whatever that is, or deletes it. Others depend on it.
+/// Whether the command is a plain write: it overwrites or deletes each of its keys regardless of the current value.
 pub(crate) fn is_plain_write(id: Id, arguments: &[Bytes]) -> bool {
     match id {
         Id::Set => arguments.len() == 3 || (arguments.len() == 5 && is_time(&arguments[3])),
@@ -172,9 +175,9 @@ mod tests {
         events.into_iter().map(text).collect::<Vec<_>>().join(", ")
     }
 
-    /// Others are compared with those of a Redis.
+    /// Other tests compare the events of the remaining commands with those of a Redis server.
     #[test]
-    fn commands_that_redis_7_has_not_are_told_like_their_kin() {
+    fn commands_newer_than_redis_7_emit_the_events_of_similar_commands() {
         for (line, expected) in [
             ("MSETEX 2 ex 1 b 2 EX 5", "set ex, expire ex, set b, expire b"),
             ("MSETEX 1 ex 1 KEEPTTL", "set ex"),

@@ -1,11 +1,11 @@
-//! HELP of commands that are made of subcommands.
+//! The HELP subcommand of container commands.
 
 use super::subcommands::served;
 use crate::protocol::error::{CommandError, shown};
 use crate::protocol::reply::Reply;
 use bytes::Bytes;
 
-/// Subcommands and what they do, by command.
+/// The help lines of each command: its subcommands and their descriptions.
 const TOPICS: [(&str, &[&str]); 13] = [
     (
         "ACL",
@@ -121,10 +121,10 @@ const TOPICS: [(&str, &[&str]); 13] = [
     ),
 ];
 
-/// The answer to a subcommand that a command has not carried out: help if that was asked for.
+/// Replies to a subcommand that the command's handler did not execute. Returns the help text if the subcommand is HELP.
 ///
 /// # Errors
-/// That it has another number of arguments, or that there is no such subcommand.
+/// Fails if the subcommand is unknown or has the wrong number of arguments.
 pub(crate) fn or_unknown(command: &'static str, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let lower = command.to_ascii_lowercase();
     let topic = TOPICS.iter().find(|(name, _)| *name == command);

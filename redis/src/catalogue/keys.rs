@@ -1,9 +1,9 @@
-//! Which arguments of a command are keys, and what it does to them, in the terms of Redis 7.
+//! Key specifications, as in Redis 7: which arguments of a command are keys, and how the command accesses them.
 
 use crate::protocol::parse::integer;
 use bytes::Bytes;
 
-/// What a command does to a key, as COMMAND GETKEYSANDFLAGS tells it.
+/// The access flags of a key, as reported by COMMAND GETKEYSANDFLAGS.
 pub(crate) type Flags = &'static [&'static str];
 
 pub(super) const EXISTS: Flags = &["RO"];
@@ -17,33 +17,33 @@ pub(super) const DELETE: Flags = &["RW", "delete"];
 pub(super) const TAKE: Flags = &["RW", "access", "delete"];
 pub(super) const CHANGE: Flags = &["RW", "access", "update"];
 
-/// Keys to which a command does the same.
+/// A key specification: a group of key arguments with the same access flags.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Keys {
-    /// Position of the first, or where [`Extent::Streams`] begins to look.
+    /// Index of the first key or, for [`Extent::Streams`], the index at which the search for STREAMS starts.
     pub(crate) first: usize,
-    /// Which of those that follow are keys, too.
+    /// Which of the following arguments are also keys.
     pub(crate) extent: Extent,
-    /// Distance from one to the next.
+    /// Distance between consecutive keys.
     pub(crate) step: usize,
-    /// What is done to them.
+    /// How the command accesses these keys.
     pub(crate) flags: Flags,
 }
 
-/// How far keys go.
+/// Which arguments a key specification covers.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Extent {
-    /// There is one.
+    /// A single key.
     One,
-    /// To the last argument.
+    /// All remaining arguments.
     All,
-    /// To the last argument but one, which is a timeout.
+    /// All remaining arguments except the last, which is a timeout.
     AllButLast,
-    /// As far as the argument before the first says.
+    /// The number of keys is given by the argument before the first key.
     Counted,
-    /// They are the first half of what follows the word STREAMS.
+    /// The first half of the arguments after the keyword STREAMS.
     Streams,
-    /// There is one if an option names it, which this finds.
+    /// An optional key that is the value of an option. The function finds it.
     Option(fn(&[Bytes]) -> Option<&Bytes>),
 }
 
@@ -72,12 +72,12 @@ pub(super) const fn option(find: fn(&[Bytes]) -> Option<&Bytes>, flags: Flags) -
 }
 
 impl Keys {
-    /// The same with a value behind each.
+    /// Returns this specification for keys that are each followed by a value.
     pub(super) const fn with_values(self) -> Self {
         Self { step: 2, ..self }
     }
 
-    /// Position of the last, from the end if negative; `None`: other arguments tell where they are.
+    /// Returns the index of the last key, counted from the end if negative, or `None` if it depends on other arguments.
     pub(crate) fn last(&self) -> Option<i64> {
         match self.extent {
             Extent::One => i64::try_from(self.first).ok(),
@@ -87,7 +87,7 @@ impl Keys {
         }
     }
 
-    /// Those among the arguments of a command.
+    /// Returns the arguments that are keys according to this specification.
     pub(crate) fn of<'a>(&self, arguments: &'a [Bytes]) -> impl Iterator<Item = &'a Bytes> + use<'a> {
         let rest = arguments.get(self.first..).unwrap_or_default();
         let keys = match self.extent {
@@ -109,7 +109,7 @@ impl Keys {
     }
 }
 
-/// Where GEORADIUS keeps what it finds.
+/// Returns the destination key of GEORADIUS, given by STORE or STOREDIST.
 pub(super) fn kept_places(arguments: &[Bytes]) -> Option<&Bytes> {
     let is_name = |word: &Bytes| [&b"store"[..], b"storedist"].iter().any(|name| word.eq_ignore_ascii_case(name));
     let (mut words, mut kept) = (arguments.get(5..)?.iter(), None);
@@ -119,7 +119,7 @@ pub(super) fn kept_places(arguments: &[Bytes]) -> Option<&Bytes> {
     kept
 }
 
-/// Whether a subcommand of ANNULUS is one of a key.
+/// Whether the subcommand of ANNULUS takes a key.
 pub(super) fn names_key(arguments: &[Bytes]) -> bool {
     arguments.get(1).is_some_and(|word| word.eq_ignore_ascii_case(b"get") || word.eq_ignore_ascii_case(b"where"))
 }

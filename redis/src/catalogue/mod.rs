@@ -1,4 +1,4 @@
-//! Every command that is served: its arguments, keys, flags, categories and subcommands.
+//! Metadata of all supported commands: arguments, keys, flags, categories and subcommands.
 
 pub(crate) mod categories;
 pub(crate) mod changed_keys;

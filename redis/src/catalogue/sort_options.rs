@@ -1,10 +1,10 @@
-//! What is behind the key of SORT: it decides which other keys are read and written.
+//! The options of SORT, which determine the other keys that it reads and writes.
 
 use crate::protocol::error::CommandError;
 use crate::protocol::parse::integer;
 use bytes::Bytes;
 
-/// What is behind the key.
+/// The options that follow the key.
 #[derive(Debug, Default)]
 pub(crate) struct SortOptions<'a> {
     pub(crate) by: Option<&'a Bytes>,
@@ -56,12 +56,12 @@ impl<'a> SortOptions<'a> {
     }
 }
 
-/// Where the result is kept, if it is.
+/// Returns the destination key of the STORE option, if any.
 pub(crate) fn destination(arguments: &[Bytes]) -> Option<&Bytes> {
     SortOptions::parse(arguments.get(2..)?).ok()?.destination
 }
 
-/// Whether other keys are read than the command names.
+/// Whether BY or GET patterns make the command read keys that are not among its arguments.
 pub(crate) fn reads_other_keys(arguments: &[Bytes]) -> bool {
     let options = arguments.get(2..).and_then(|options| SortOptions::parse(options).ok()).unwrap_or_default();
     options.by.into_iter().chain(options.get).any(|pattern| pattern.contains(&b'*'))

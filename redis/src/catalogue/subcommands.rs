@@ -1,11 +1,11 @@
-//! Subcommands of the commands that have any.
+//! The subcommands of container commands, such as CONFIG.
 
 /// Subcommands of one command.
 struct Family {
     command: &'static str,
-    /// Each with its number of arguments, the names included; negative: at least so many.
+    /// Supported subcommands, each as `name:arity`. The arity includes the command and subcommand names; -N means at least N.
     served: &'static str,
-    /// Redis has them, and rules about users may name them.
+    /// Subcommands that only Redis supports. ACL rules may still name them.
     refused: &'static str,
 }
 
@@ -63,24 +63,24 @@ static FAMILIES: &[Family] = &[
     Family { command: "slowlog", served: "get:-2 help:2 len:2 reset:2", refused: "" },
 ];
 
-/// Subcommands that are served here.
+/// Returns the supported subcommands of a command.
 pub(crate) fn served(command: &str) -> impl Iterator<Item = &'static str> + use<> {
     served_with_arity(command).map(|(subcommand, _)| subcommand)
 }
 
-/// The same, each with its number of arguments, the names included; negative: at least so many.
+/// Returns the supported subcommands with their arities. An arity includes the command and subcommand names; -N means at least N.
 pub(crate) fn served_with_arity(command: &str) -> impl Iterator<Item = (&'static str, i64)> + use<> {
     let served = family(command).map_or("", |family| family.served).split_whitespace();
     served.filter_map(|of| of.split_once(':')).filter_map(|(name, arity)| Some((name, arity.parse().ok()?)))
 }
 
-/// Subcommands that Redis or Annulus has, whether served here or not.
+/// Returns all subcommands known to Redis or Annulus, including unsupported ones.
 pub(crate) fn all(command: &str) -> impl Iterator<Item = &'static str> + use<> {
     let refused = family(command).map_or("", |family| family.refused);
     served(command).chain(refused.split_whitespace())
 }
 
-/// Finds a subcommand, in whatever case: its place among [`all`], and its name.
+/// Looks up a subcommand case-insensitively. Returns its index in [`all`] and its name.
 pub(crate) fn find(command: &str, subcommand: &[u8]) -> Option<(usize, &'static str)> {
     all(command).enumerate().find(|(_, known)| known.as_bytes().eq_ignore_ascii_case(subcommand))
 }
@@ -95,7 +95,7 @@ mod tests {
     use crate::catalogue::table::Spec;
 
     #[test]
-    fn every_family_is_a_command() {
+    fn every_subcommand_family_belongs_to_a_known_command() {
         for family in FAMILIES {
             assert!(Spec::find(family.command.as_bytes()).is_some(), "{}", family.command);
         }

@@ -1,10 +1,11 @@
-//! Every command that is served, a row for each. To add one, write its row and the function that it names.
+//! The command table, with one row for each supported command. To add a command, write its row and the handler that the row
+//! names.
 
 use super::keys::*;
 use super::sort_options::destination;
 use bytes::Bytes;
 
-/// What a command does to keys: decides what may run beside it on one connection.
+/// How a command accesses keys. This determines which commands of one connection may execute concurrently with it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Access {
     /// Touches no key.
@@ -13,48 +14,48 @@ pub(crate) enum Access {
     Read,
     /// Writes its keys, and may read them.
     Write,
-    /// Reads keys that it does not name.
+    /// Accesses keys that are not among its arguments.
     All,
 }
 
-/// What has to be done to carry a command out.
+/// How a command is executed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Plan {
-    /// The connection answers it: it needs no store.
+    /// The connection replies without accessing the store.
     Answer,
-    /// One call of the store for each of its keys, which may be a transaction, as for INCR.
+    /// One call to the store for each key. The call may be a transaction, as for INCR.
     PerKey,
-    /// All of its keys are read and written in one step, by a program that is sent to them.
+    /// All keys are read and written atomically, by a program that is sent to the leader of their hash slot.
     Program,
-    /// It waits until there is something to take or to read.
+    /// The command blocks until there is data to pop or read.
     Wait,
 }
 
-/// What is fixed about a command.
+/// The static properties of a command.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Spec {
     /// Name in lower case.
     pub(crate) name: &'static str,
-    /// Which one.
+    /// The command's identifier.
     pub(crate) id: Id,
-    /// Number of arguments, the name included; negative: at least so many.
+    /// Number of arguments, including the command name. -N means at least N.
     pub(crate) arity: i64,
-    /// What it does to keys.
+    /// How the command accesses keys.
     pub(crate) access: Access,
-    /// What has to be done for it, unless its arguments say otherwise.
+    /// How the command is executed by default. Its arguments may require another plan.
     pub(crate) plan: Plan,
-    /// Whether Redis calls it fast.
+    /// Whether the command is in Redis's `@fast` category.
     pub(crate) fast: bool,
-    /// Where its keys are, and what it does to them.
+    /// The key specifications: which arguments are keys, and how they are accessed.
     pub(crate) keys: &'static [Keys],
-    /// Chapter of the Redis documentation.
+    /// The command's group in the Redis documentation.
     pub(crate) group: &'static str,
-    /// What it does, in one line.
+    /// A one-line description.
     pub(crate) summary: &'static str,
 }
 
 impl Spec {
-    /// Finds a command by its name, in whatever case.
+    /// Looks up a command by name, case-insensitively.
     pub(crate) fn find(name: &[u8]) -> Option<&'static Self> {
         let mut lower = [0; 24];
         let lower = lower.get_mut(..name.len())?;
@@ -64,23 +65,23 @@ impl Spec {
         Some(&COMMANDS[index])
     }
 
-    /// Its place among [`COMMANDS`].
+    /// Returns the command's index in [`COMMANDS`].
     pub(crate) fn index(&self) -> usize {
         self.id as usize
     }
 
-    /// Whether so many arguments, the name included, can be right.
+    /// Whether this number of arguments, including the command name, satisfies the arity.
     pub(crate) fn accepts(&self, arguments: usize) -> bool {
         let arguments = i64::try_from(arguments).unwrap_or(i64::MAX);
         if self.arity < 0 { arguments >= -self.arity } else { arguments == self.arity }
     }
 
-    /// The keys among the arguments.
+    /// Returns the arguments that are keys.
     pub(crate) fn keys_of<'a>(&self, arguments: &'a [Bytes]) -> impl Iterator<Item = &'a Bytes> + use<'a> {
         self.accesses(arguments).map(|(key, _)| key)
     }
 
-    /// The same, each with what is done to it.
+    /// Returns the arguments that are keys, each with its access flags.
     pub(crate) fn accesses<'a>(
         &self,
         arguments: &'a [Bytes],
@@ -91,23 +92,23 @@ impl Spec {
             .flat_map(move |keys| keys.of(arguments).map(move |key| (key, by_arguments.unwrap_or(keys.flags))))
     }
 
-    /// Whether it may wait until there is something to take.
+    /// Whether this is a blocking command.
     pub(crate) fn waits(&self) -> bool {
         self.plan == Plan::Wait
     }
 
-    /// Whether clients may send it before they log in.
+    /// Whether clients may send the command before they authenticate.
     pub(crate) fn needs_no_user(&self) -> bool {
         matches!(self.id, Id::Auth | Id::Hello | Id::Quit | Id::Reset)
     }
 
-    /// Whether those of a pipeline that wait for the same key take place in one step.
+    /// Whether pipelined commands of this kind that are queued for the same key can be combined into one transaction.
     pub(crate) fn joins(&self) -> bool {
         let counts = matches!(self.id, Id::Incr | Id::Decr | Id::Incrby | Id::Decrby | Id::Append);
         counts || (self.plan == Plan::Program && self.access == Access::Write && self.group != "scripting")
     }
 
-    /// Whether it is about fields that expire, which data of the first levels has not.
+    /// Whether the command uses hash field expiry, which the lowest data levels do not support.
     pub(crate) fn expires_fields(&self) -> bool {
         matches!(
             self.id,
@@ -125,13 +126,13 @@ impl Spec {
         )
     }
 
-    /// Whether it deletes all keys.
+    /// Whether the command is FLUSHALL or FLUSHDB.
     pub(crate) fn is_flush(&self) -> bool {
         matches!(self.id, Id::Flushall | Id::Flushdb)
     }
 }
 
-/// What a command does to its keys, if options or a subcommand decide that.
+/// Returns the access flags of a command's keys if they depend on its options or subcommand.
 fn flags_by_arguments(id: Id, arguments: &[Bytes]) -> Option<Flags> {
     let has = |first: usize, word: &[u8]| arguments.iter().skip(first).any(|of| of.eq_ignore_ascii_case(word));
     match id {
@@ -164,8 +165,8 @@ const ATOMIC_SLOW: Traits = Traits { access: Access::Write, plan: Plan::Program,
 const BLOCKING: Traits = Traits { access: Access::Write, plan: Plan::Wait, fast: false };
 const ALL_KEYS: Traits = Traits { access: Access::All, plan: Plan::PerKey, fast: false };
 
-/// All commands, sorted by name: arity, traits, keys with what is done to them, chapter, summary, and what carries it out if that
-/// needs the store. A macro of the given name makes something of them.
+/// Passes all commands, sorted by name, to the macro `$make`. Each row has the name, arity, traits, key specifications, group and
+/// summary, followed by the handler if the command needs the store.
 #[rustfmt::skip]
 macro_rules! for_commands {
     ($make:ident) => {
@@ -418,16 +419,16 @@ macro_rules! for_commands {
 }
 pub(crate) use for_commands;
 
-/// Makes [`Id`] and [`COMMANDS`].
+/// Generates [`Id`] and [`COMMANDS`].
 macro_rules! table {
     ($names:tt $($id:ident($name:literal, $arity:literal, $traits:expr, $keys:expr, $group:literal, $summary:literal) $(=> $run:expr)?,)*) => {
-        /// A served command.
+        /// Identifies a supported command.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub(crate) enum Id {
             $(#[doc = $summary] $id,)*
         }
 
-        /// Every served command by name.
+        /// All supported commands, sorted by name.
         pub(crate) static COMMANDS: &[Spec] = &[$(Spec {
             name: $name,
             id: Id::$id,
@@ -466,7 +467,7 @@ mod tests {
         assert!(Spec::find(b"").is_none() && Spec::find(b"sets").is_none() && Spec::find(&[b'x'; 99]).is_none());
     }
 
-    /// The table "Served" of docs/redis.md names in its first column every command, and no other.
+    /// The first column of the table "Served" in docs/redis.md must list exactly the supported commands.
     #[test]
     fn the_documentation_names_every_command() {
         let path = "../docs/redis.md";
@@ -476,7 +477,7 @@ mod tests {
         let mut documented = std::collections::BTreeSet::new();
         for row in served.lines().filter(|line| line.starts_with("| `")) {
             let names = row.split('|').nth(1).unwrap();
-            // What stands in backticks: a command, or a command with options or subcommands, or one of these alone.
+            // Each code span is a command, a command with options or subcommands, or only an option or subcommand.
             let words: Vec<String> = names.split('`').skip(1).step_by(2).map(str::to_lowercase).collect();
             assert!(
                 Spec::find(words[0].split(' ').next().unwrap().as_bytes()).is_some(),
@@ -490,7 +491,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_found() {
+    fn key_arguments_are_identified() {
         let keys = |line: &str| {
             let arguments: Vec<Bytes> = line.split(' ').map(|word| Bytes::from(word.to_owned())).collect();
             let spec = Spec::find(&arguments[0]).unwrap();

@@ -1,4 +1,4 @@
-//! ANNULUS GET: what Redis has no command for.
+//! ANNULUS GET, an extension that has no Redis equivalent.
 
 use super::store::{Store, kind_name};
 use crate::protocol::error::CommandError;
@@ -11,7 +11,7 @@ pub(crate) fn is_get(arguments: &[Bytes]) -> bool {
     arguments.len() == 3 && arguments[1].eq_ignore_ascii_case(b"get")
 }
 
-/// `ANNULUS GET key`: all concurrent values, and the context that covers them. Collections are no values.
+/// `ANNULUS GET key`: returns all siblings except collections, and the causal context that covers them.
 pub(crate) async fn get(store: &Store<'_>, key: &Bytes) -> Result<Reply, CommandError> {
     let found = store.read(key).await?;
     let is_collection =

@@ -1,4 +1,4 @@
-//! What clients can wait for in a key, as they tell the node that keeps their line.
+//! Encodes the condition that a blocked client waits for, which is sent to the node that manages the key's wait queue.
 
 use super::entry_id::EntryId;
 use super::{collection, stream_trees};
@@ -6,21 +6,21 @@ use bytes::{Buf, Bytes};
 use dynamo::object::{Kind, Object};
 use prost::Message;
 
-/// What is awaited begins with one of these, but for elements of a list and members of a sorted set, for which it is empty.
+/// The first byte of a condition on a stream. The condition is empty for list elements and sorted set members.
 const OF_GROUP: u8 = 1;
 const BEHIND: u8 = 2;
 
-/// Entries of a stream that nobody of a group was given yet.
+/// Returns the condition of waiting for stream entries that have not been delivered to this consumer group.
 pub(crate) fn of_group(group: &Bytes) -> Bytes {
     [&[OF_GROUP], &group[..]].concat().into()
 }
 
-/// Entries of a stream behind this one.
+/// Returns the condition of waiting for stream entries after this ID.
 pub(crate) fn behind(id: EntryId) -> Bytes {
     [&[BEHIND], &id.to_bytes()[..]].concat().into()
 }
 
-/// How many of those who wait for this can take something from an object now.
+/// Returns how many blocked clients with the condition `what` can be served from an object now.
 #[must_use]
 pub fn available_items(object: &Object, what: &Bytes, now_ms: u64) -> usize {
     let Some(visible) = object.visible(now_ms) else { return 0 };
@@ -38,12 +38,12 @@ fn new_entries(head: &Bytes, mut what: Bytes, length: u64) -> usize {
         Ok(OF_GROUP) => {
             let group = head.groups.iter().find(|group| group.name == what);
             let new = group.filter(|group| group.last < head.last);
-            // Deleted ones count, so that one who is called may find nothing.
+            // This count includes deleted entries, so a woken client may find nothing.
             let new = new.map_or(0, |group| head.added.saturating_sub(group.read).clamp(1, length));
             usize::try_from(new).unwrap_or(usize::MAX)
         }
         Ok(BEHIND) => match <[u8; 16]>::try_from(&what[..]) {
-            // Each gets all of them.
+            // Reading does not consume entries, so every blocked client can be served.
             Ok(id) if head.last > EntryId::from_bytes(id) => usize::MAX,
             _ => 0,
         },

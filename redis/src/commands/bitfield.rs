@@ -12,8 +12,8 @@ const NO_TYPE: CommandError = CommandError::Fixed(
 );
 pub(super) const NO_OFFSET: CommandError = CommandError::Fixed("ERR bit offset is not an integer or out of range");
 
-/// `BITFIELD key [GET type offset | [OVERFLOW WRAP|SAT|FAIL] SET type offset value | INCRBY type offset increment] …`:
-/// in a transaction, unless it may only read.
+/// `BITFIELD key [GET type offset | [OVERFLOW WRAP|SAT|FAIL] SET type offset value | INCRBY type offset increment] …`: executes
+/// in a transaction, unless it is read-only.
 pub(crate) async fn bitfield(
     store: &Store<'_>,
     arguments: &[Bytes],
@@ -36,14 +36,14 @@ pub(crate) async fn bitfield(
     Ok(Reply::Array(replies))
 }
 
-/// How wide an integer is and whether it has a sign.
+/// The width and signedness of an integer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Width {
     signed: bool,
     bits: usize,
 }
 
-/// What becomes of a sum that does not fit.
+/// How a result that is out of range is handled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Overflow {
     Wrap,
@@ -103,7 +103,7 @@ fn parse(mut words: &[Bytes], bytes_max: usize) -> Result<Vec<Step>, CommandErro
     Ok(steps)
 }
 
-/// An offset in bits; one that begins with `#` counts integers of the same width.
+/// Parses an offset and returns it in bits. With the prefix `#`, the offset is a multiple of the integer's width.
 fn bit_offset(text: &Bytes, width: Width, bytes_max: usize) -> Result<usize, CommandError> {
     let (number, unit) = match text.strip_prefix(b"#") {
         Some(number) => (number, width.bits),
@@ -132,13 +132,13 @@ impl Width {
         }
     }
 
-    /// The number that the lowest bits make.
+    /// Interprets the lowest bits of `bits` as an integer of this type.
     fn of_bits(self, bits: u64) -> i128 {
         let number = i128::from(bits) & ((1 << self.bits) - 1);
         if self.signed && number >> (self.bits - 1) == 1 { number - (1 << self.bits) } else { number }
     }
 
-    /// The number itself if it fits, else what is stored instead; `None`: nothing.
+    /// Returns `number` if it is in range, and otherwise applies the overflow policy. `None` means that nothing is written.
     fn fit(self, number: i128, overflow: Overflow) -> Option<i128> {
         let (least, most) = self.range();
         match overflow {
@@ -155,12 +155,12 @@ impl Step {
         self.action != Action::Get
     }
 
-    /// What is answered; the bytes reach as far as any step writes.
+    /// Executes the step and returns its reply. `bytes` must already be long enough for every write.
     fn apply(&self, bytes: &mut [u8]) -> Reply {
         let before = self.width.of_bits(read(bytes, self.offset, self.width.bits));
         let (after, answers_after) = match self.action {
             Action::Get => return number(before),
-            // Without a sign what is below zero is taken for what its bits say.
+            // For an unsigned type, the bits of a negative value are reinterpreted as unsigned.
             Action::Set(value) if !self.width.signed => (i128::from(value.cast_unsigned()), false),
             Action::Set(value) => (i128::from(value), false),
             Action::Add(by) => (before + i128::from(by), true),
@@ -180,11 +180,11 @@ fn number(number: i128) -> Reply {
 }
 
 fn low_bits(number: i128) -> u64 {
-    // The mask leaves what fits.
+    // The masked value always fits.
     u64::try_from(number & i128::from(u64::MAX)).unwrap_or(u64::MAX)
 }
 
-/// Bits from an offset on, the first the highest; beyond the bytes there are zeros.
+/// Reads `bits` bits starting at `offset`, most significant first. Bits past the end are zero.
 pub(super) fn read(bytes: &[u8], offset: usize, bits: usize) -> u64 {
     (offset..offset + bits).fold(0, |number, at| {
         let bit = bytes.get(at / 8).map_or(0, |byte| byte >> (7 - at % 8) & 1);
@@ -206,7 +206,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_of_any_width_are_read_as_they_were_written() {
+    fn integers_of_any_width_round_trip() {
         let mut bytes = [0xaa; 24];
         for bits in 1..=64 {
             for offset in [0, 1, 7, 8, 63, 100] {
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit() {
+    fn overflow_wraps_saturates_or_fails() {
         let (i8, u8, i64) =
             (Width { signed: true, bits: 8 }, Width { signed: false, bits: 8 }, Width { signed: true, bits: 64 });
         for (width, number, wrapped, saturated) in [

@@ -91,13 +91,13 @@ pub(crate) async fn bitpos(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
     let found = (from * unit..to * unit).find(|bit| (value[bit / 8] >> (7 - bit % 8) & 1 == 1) == wanted);
     Ok(match found {
         Some(bit) => Reply::count(bit),
-        // Without an end a string is taken to go on with zeros.
+        // Without an explicit end, the string is treated as padded with zeros.
         None if !wanted && end.is_none() && from < to => Reply::count(value.len() * 8),
         None => Reply::Integer(-1),
     })
 }
 
-/// From and to, the latter excluded; positions below zero count from the end.
+/// Converts inclusive positions to a half-open range. Negative positions count from the end.
 pub(super) fn span(start: i64, end: i64, length: usize) -> (usize, usize) {
     let total = i64::try_from(length).unwrap_or(i64::MAX);
     if start < 0 && end < 0 && start > end {
@@ -111,7 +111,7 @@ pub(super) fn span(start: i64, end: i64, length: usize) -> (usize, usize) {
     }
 }
 
-/// The place of a bit. There are as many as in Redis: those of 512 MiB.
+/// Parses a bit offset. As in Redis, it must lie within 512 MiB.
 fn offset(text: &Bytes) -> Result<usize, CommandError> {
     let offset = integer(text).and_then(|offset| u32::try_from(offset).ok());
     offset.map(|offset| offset as usize).ok_or(NO_OFFSET)

@@ -1,8 +1,8 @@
-//! A collection as commands use it: trees whose pages are read as they are needed, and written together at the end.
+//! The interface through which commands access a collection. Pages are read on demand, and written together at the end.
 //!
-//! Within a transaction, a page that was not read yet ends the command; the transaction is run again with it. Outside of one,
-//! pages are read one after the other, so they may have changed since the key was read. A page that has is noticed by its hash,
-//! and the command begins again.
+//! In a transaction, a page that has not been read yet aborts the command, and the transaction is retried with that page. Outside
+//! a transaction, pages are read separately, so they may have changed since the key was read. Such a change is detected by the
+//! page's hash, and the command restarts.
 
 use super::flat;
 use super::store::{Found, Store};
@@ -16,21 +16,21 @@ use prost::Message;
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-/// Most pages that are read at once.
+/// Maximum number of pages to read in one batch.
 const PAGES_AT_ONCE_MAX: usize = 256;
-/// How many entries a walk looks at first at once. More if they take less than this many bytes, fewer if they take more.
+/// Initial number of entries that a walk reads in each batch. The number then adapts, to keep a batch near `WALK_BYTES`.
 const WALK_ENTRIES: u64 = 256;
 const WALK_ENTRIES_MAX: u64 = 1 << 16;
 const WALK_BYTES: usize = 1 << 20;
 
-/// Most pages that are deleted at once when they are not used any more. They are read first, and one may hold an element of 8 MiB. The
-/// others are left to the collector of what is dead.
+/// Maximum number of unused pages that a command deletes itself. A page is read before it is deleted, and may contain an element
+/// of 8 MiB. The remaining pages are left to the garbage collector.
 const UNUSED_MAX: usize = 3;
 
 const DAMAGED: CommandError = CommandError::Fixed("ERR the collection cannot be read");
 
-/// Makes a key hold the collection that was found at another one, until the same time. Whatever it held is gone. If the other key
-/// is to be deleted, all pages stay where they are, as long as both keys are in one hash slot.
+/// Overwrites `key` with the collection found at `source`, including its expiry time. If `is_moved` is set and both keys are in
+/// the same hash slot, the pages are reused instead of copied.
 pub(crate) async fn copy_to(
     (from, source): (&Store<'_>, &Bytes),
     found: &Found,
@@ -57,7 +57,7 @@ pub(crate) async fn copy_to(
     copy.save().await
 }
 
-/// Takes so many places off ranges of which the last is the next.
+/// Pops up to `count` indexes from a stack of ranges.
 fn next_parts(left: &mut Vec<Range<u64>>, mut count: u64, backwards: bool) -> Vec<Range<u64>> {
     let mut parts = Vec::new();
     while count > 0
@@ -73,7 +73,8 @@ fn next_parts(left: &mut Vec<Range<u64>>, mut count: u64, backwards: bool) -> Ve
     parts
 }
 
-/// A tree of entries in ascending order. Nodes of level 1 read no other than a single page.
+/// Creates a tree from entries in ascending order. At data level 1 it stays a single page, because such nodes can read nothing
+/// else.
 fn tree(store: &Store<'_>, entries: Vec<Entry>) -> Tree {
     if store.has_trees() { Tree::of(entries) } else { Tree::flat(entries) }
 }
@@ -82,7 +83,7 @@ fn new_head(rest: Bytes) -> Head {
     Head { next_number: 1, rest, ..Head::default() }
 }
 
-/// The trees of a collection, of which there is at least one, and what else its key holds.
+/// Decodes the trees of a collection, of which there is at least one, and its head.
 pub(super) fn read(visible: Visible<'_>) -> Result<(Vec<Tree>, Head), CommandError> {
     let Some(tree) = visible.tree() else {
         let (trees, rest) = flat::read(visible)?;
@@ -94,37 +95,37 @@ pub(super) fn read(visible: Visible<'_>) -> Result<(Vec<Tree>, Head), CommandErr
     if trees.is_empty() { Err(DAMAGED) } else { Ok((trees, head)) }
 }
 
-/// The keys of members or fields, which are [hash_prefixed].
+/// Returns the [hash_prefixed] keys of members or fields.
 pub(super) fn keys_of(names: &[Bytes]) -> Vec<Bytes> {
     names.iter().map(|name| hash_prefixed(name)).collect()
 }
 
-/// A collection that a command works on.
+/// A collection opened by a command.
 pub(crate) struct Collection<'a> {
     store: &'a Store<'a>,
     key: &'a Bytes,
     kind: Kind,
     head: Head,
-    /// In which order which entries are is up to the kind.
+    /// The data type defines the content and order of each tree.
     trees: Vec<Tree>,
-    /// Pages of trees that were removed.
+    /// Numbers of the pages of removed trees.
     unused: Vec<u64>,
     expires_at_ms: Option<u64>,
-    /// When fields expire, if it is a hash of which some do.
+    /// The expiry times of fields, if this is a hash with expiring fields.
     pub(crate) field_expiry: Option<FieldExpiry>,
-    /// Whether there is such a key.
+    /// Whether the key exists.
     pub(crate) is_there: bool,
-    /// What was read since pages were forgotten.
+    /// Bytes read since pages were last evicted.
     read_bytes: usize,
 }
 
 impl<'a> Collection<'a> {
-    /// The collection of a key; an empty one if there is none.
+    /// Opens the collection at a key, or an empty one if the key does not exist.
     pub(crate) async fn open(store: &'a Store<'a>, key: &'a Bytes, kind: Kind) -> Result<Self, CommandError> {
         Self::of(store, key, kind, &store.read(key).await?)
     }
 
-    /// The same of a key that was read.
+    /// Opens the collection at a key that has already been read.
     pub(crate) fn of(
         store: &'a Store<'a>,
         key: &'a Bytes,
@@ -139,7 +140,7 @@ impl<'a> Collection<'a> {
         Ok(collection)
     }
 
-    /// A collection with these entries in its trees, to take the place of whatever the key holds.
+    /// Creates a collection with these entries in its trees. Saving it replaces the key's current value.
     pub(crate) fn filled(store: &'a Store<'a>, key: &'a Bytes, kind: Kind, trees: Vec<Vec<Entry>>) -> Self {
         Self {
             store,
@@ -155,22 +156,22 @@ impl<'a> Collection<'a> {
         }
     }
 
-    /// How many entries its first tree has.
+    /// Returns the number of entries in the first tree.
     pub(crate) fn len(&self) -> u64 {
         self.trees[0].len()
     }
 
-    /// Adds a tree of entries in ascending order.
+    /// Appends a tree with these entries, which must be in ascending order.
     pub(crate) fn add_tree(&mut self, entries: Vec<Entry>) {
         self.insert_tree(self.trees.len(), entries);
     }
 
-    /// The same before another one.
+    /// Inserts a tree at index `place`. Its entries must be in ascending order.
     pub(crate) fn insert_tree(&mut self, place: usize, entries: Vec<Entry>) {
         self.trees.insert(place, tree(self.store, entries));
     }
 
-    /// Removes a tree with all that is in it.
+    /// Removes a tree and all of its entries.
     pub(crate) async fn remove_tree(&mut self, tree: usize) -> Result<(), CommandError> {
         let length = self.trees[tree].len();
         self.with(tree, |tree| tree.remove(0..length)).await?;
@@ -179,22 +180,23 @@ impl<'a> Collection<'a> {
         Ok(())
     }
 
-    /// What its kind keeps besides the trees.
+    /// Returns the metadata that is specific to the data type.
     pub(crate) fn rest(&self) -> Bytes {
         self.head.rest.clone()
     }
 
-    /// Replaces that.
+    /// Replaces the metadata that is specific to the data type.
     pub(crate) fn set_rest(&mut self, rest: Bytes) {
         self.head.rest = rest;
     }
 
-    /// Its trees.
+    /// Returns the collection's trees.
     pub(crate) fn trees(&self) -> &[Tree] {
         &self.trees
     }
 
-    /// Has a tree do something, and again each time that it needs more pages. Nothing may have changed then.
+    /// Executes an operation on a tree, fetching missing pages and retrying until it succeeds. The operation must change nothing
+    /// when it reports missing pages.
     pub(crate) async fn with<T>(
         &mut self,
         tree: usize,
@@ -208,7 +210,7 @@ impl<'a> Collection<'a> {
         }
     }
 
-    /// Reads all at once what looks at several things need, which would else be read one after the other.
+    /// Prefetches the pages that `look` needs for each of `things`, in batches instead of one at a time.
     pub(crate) async fn load<T: Sync>(
         &mut self,
         tree: usize,
@@ -229,12 +231,12 @@ impl<'a> Collection<'a> {
         }
     }
 
-    /// The same for keys.
+    /// Prefetches the pages needed to look up these keys.
     pub(crate) async fn load_keys(&mut self, tree: usize, keys: &[Bytes]) -> Result<(), CommandError> {
         self.load(tree, keys, |tree, key| tree.find(key).map(drop)).await
     }
 
-    /// Has a tree do the same with each of several keys, whose pages are read together first.
+    /// Executes an operation on a tree for each key, after prefetching their pages.
     pub(crate) async fn each<T>(
         &mut self,
         tree: usize,
@@ -249,7 +251,7 @@ impl<'a> Collection<'a> {
         Ok(done)
     }
 
-    /// The entries in these places.
+    /// Returns the entries at these indexes.
     pub(crate) async fn pick(&mut self, tree: usize, places: &[u64]) -> Result<Vec<Entry>, CommandError> {
         self.load(tree, places, |tree, &place| tree.get(place).map(drop)).await?;
         let mut entries = Vec::with_capacity(places.len());
@@ -259,8 +261,8 @@ impl<'a> Collection<'a> {
         Ok(entries)
     }
 
-    /// About `count` entries of a tree of [hash_prefixed] keys from a cursor on, and the cursor to go on with; zero: that was all. A small
-    /// tree is returned at once, as Redis does.
+    /// Returns about `count` entries of a tree of [hash_prefixed] keys, starting at `cursor`, and the next cursor, which is zero
+    /// at the end. As in Redis, a small tree is returned in one call.
     pub(crate) async fn scan(
         &mut self,
         tree: usize,
@@ -274,7 +276,7 @@ impl<'a> Collection<'a> {
         let (start, _) = self.with(tree, |tree| tree.rank(&first)).await?;
         let mut end = start.saturating_add(count);
         loop {
-            // One more, to go on with. All of one hash are returned together.
+            // Read one extra entry to obtain the next cursor. Entries with the same hash are returned together.
             let mut entries = self.entries(tree, start..end.saturating_add(1)).await?;
             let next = match entries.last() {
                 Some(last) if entries.len() as u64 > end - start => cursor_of(&last.key),
@@ -288,7 +290,7 @@ impl<'a> Collection<'a> {
         }
     }
 
-    /// Reads pages: first from whatever replica is nearest, and from as many as a strict read asks if that has another state.
+    /// Fetches pages from the nearest replica, and falls back to a strict quorum read for those whose hash does not match.
     async fn fetch(&mut self, tree: usize, mut pages: Vec<Page>) -> Result<(), CommandError> {
         let bytes_max = self.store.limits().connection_reply_bytes_max;
         let nearest = Consistency { read: Some(1), ..Consistency::default() };
@@ -300,7 +302,7 @@ impl<'a> Collection<'a> {
                 for (&page, object) in pages.iter().zip(objects) {
                     let object = if options == nearest { object.unwrap_or_default() } else { object? };
                     self.read_bytes += object.encoded_len();
-                    // Of several siblings the one that is wanted is as good as a single one.
+                    // Any sibling with the expected hash is the right content, even if there are other siblings.
                     let is_found = object.siblings().any(|(_, value)| match &value.payload {
                         Payload::Bytes(content) => self.trees[tree].give(page, content.clone()),
                         Payload::Tombstone => false,
@@ -327,7 +329,7 @@ impl<'a> Collection<'a> {
         self.page(number).stored()
     }
 
-    /// Tells clients that listen what was done to it.
+    /// Publishes a keyspace event for this collection's key.
     pub(crate) fn tell(&self, event: &str) {
         self.store.tell_of(self.key, event);
     }
@@ -336,7 +338,7 @@ impl<'a> Collection<'a> {
         self.store.stored(self.key)
     }
 
-    /// Looks at the entries in a range of places, from its end on if it is `backwards`, until `look` returns `false`.
+    /// Calls `look` for each entry in a range of indexes, in reverse order if `backwards` is set, until it returns `false`.
     pub(crate) async fn walk(
         &mut self,
         tree: usize,
@@ -347,7 +349,7 @@ impl<'a> Collection<'a> {
         self.walk_all(tree, vec![range], backwards, look).await
     }
 
-    /// The same for ranges one after the other. Their pages are read together.
+    /// Like `walk`, but for a sequence of ranges, whose pages are fetched together.
     pub(crate) async fn walk_all(
         &mut self,
         tree: usize,
@@ -391,7 +393,7 @@ impl<'a> Collection<'a> {
         Ok(())
     }
 
-    /// The entries in a range of places, unless they are more than a reply may have.
+    /// Returns the entries in a range of indexes. Fails if they exceed the maximum reply size.
     pub(crate) async fn entries(&mut self, tree: usize, range: Range<u64>) -> Result<Vec<Entry>, CommandError> {
         let bytes_max = self.store.limits().connection_reply_bytes_max;
         let (mut entries, mut bytes) = (Vec::new(), 0);
@@ -404,7 +406,7 @@ impl<'a> Collection<'a> {
         Ok(entries)
     }
 
-    /// About how many bytes its pages have besides the first of each tree, by the first entries of each.
+    /// Estimates the total size in bytes of all pages except the roots, by sampling the first entries of each tree.
     pub(crate) async fn about_page_bytes(&mut self) -> Result<u64, CommandError> {
         let mut bytes = 0;
         for tree in (0..self.trees.len()).filter(|&tree| !self.trees[tree].is_leaf()).collect::<Vec<_>>() {
@@ -415,16 +417,17 @@ impl<'a> Collection<'a> {
         Ok(bytes)
     }
 
-    /// Forgets pages that have not changed.
+    /// Evicts clean pages from memory.
     pub(crate) fn forget(&mut self) {
         self.read_bytes = 0;
         self.trees.iter_mut().for_each(Tree::forget);
     }
 
-    /// Makes the key hold this, until the same time as before. But for a stream, what is empty is deleted. Only for transactions.
+    /// Writes the collection to its key and preserves the expiry time. An empty collection is deleted, unless it is a stream.
+    /// Must be called in a transaction.
     pub(crate) async fn save(mut self) -> Result<(), CommandError> {
         let is_gone = self.len() == 0 && self.kind != Kind::Stream;
-        // What was a tree was written by a node that knew of a higher level already.
+        // A collection that is already stored as a tree stays one: the node that wrote it had seen a higher data level.
         if !self.store.has_trees() && self.trees.iter().all(Tree::is_flat) {
             return match is_gone {
                 true => Ok(self.store.delete(self.key.clone()).await.map(drop)?),
@@ -453,7 +456,7 @@ impl<'a> Collection<'a> {
         if self.is_there { Ok(()) } else { self.store.expire(self.key, self.expires_at_ms).await }
     }
 
-    /// Writes the pages that have changed, and deletes those that are not used any more.
+    /// Writes the dirty pages and deletes the unused ones.
     async fn save_pages(&mut self, is_gone: bool) -> Result<(), CommandError> {
         let (first_new, mut written) = (self.head.next_number, Vec::new());
         let mut unused = std::mem::take(&mut self.unused);
@@ -488,7 +491,7 @@ impl<'a> Collection<'a> {
         Ok(())
     }
 
-    /// Has the page of number zero name the key. By this, the pages of a collection that is gone are told from others.
+    /// Writes the collection's key to page zero, which lets the garbage collector identify the pages of deleted collections.
     async fn put_owner(&self, causality: Causality) -> Result<(), CommandError> {
         let key = Payload::Bytes(stored_string(self.stored_key()));
         self.put(self.page_key(0), key, causality, None).await

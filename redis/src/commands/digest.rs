@@ -6,25 +6,25 @@ use crate::protocol::reply::Reply;
 use bytes::Bytes;
 use dynamo::object::{Change, Condition, Expiry, Outcome};
 
-/// Digits of a digest.
+/// Number of hexadecimal digits in a digest.
 const DIGITS: usize = 16;
 
-/// What a string must be for something to be done to it.
+/// A condition on the current value of a string.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Only {
-    /// What replicas test themselves.
+    /// A condition that the store evaluates itself.
     If(Condition),
-    /// Its digest is this one, or is not.
+    /// A comparison with the string's digest.
     Digest {
         /// In lower case.
         digest: Bytes,
-        /// Whether it has to be.
+        /// Whether the digests must be equal, or must differ.
         equal: bool,
     },
 }
 
 impl Only {
-    /// A condition by its name, in lower case; `None`: there is no such condition.
+    /// Parses a condition from its lowercase option name and its value. Returns `None` if the name is unknown.
     pub(crate) fn of_value(name: &[u8], value: &Bytes) -> Option<Result<Self, CommandError>> {
         let digest = |equal| {
             let digits = value.len() == DIGITS && value.iter().all(u8::is_ascii_hexdigit);
@@ -43,9 +43,10 @@ impl Only {
 
 const NO_DIGEST: CommandError = CommandError::Fixed("ERR must be exactly 16 hexadecimal characters");
 
-/// Writes a string or deletes the key if the condition holds.
+/// Writes a string, or deletes the key, if the condition holds.
 ///
-/// Replicas know no digests: the string is read, and replaced if it is still the one that was read.
+/// The store cannot evaluate digests, so a digest condition reads the string and then does a compare-and-swap on the value that
+/// it read.
 pub(crate) async fn replace_if(
     store: &Store<'_>,
     key: &Bytes,
@@ -89,7 +90,7 @@ pub(crate) async fn delex(store: &Store<'_>, arguments: &[Bytes]) -> Result<Repl
             .ok_or(CommandError::Fixed("ERR Invalid condition"))??,
         _ => return Err(CommandError::Arity(String::from("delex"))),
     };
-    // What differs from a string that is not there deletes nothing.
+    // IFNE and IFDNE hold for a missing key, but nothing is deleted then, so the reply also depends on `existed`.
     let outcome = replace_if(store, key, None, Expiry::At(None), only, false).await?;
     Ok(Reply::Integer(i64::from(matches!(outcome, Outcome::Replaced { done: true, existed: true, .. }))))
 }
@@ -100,7 +101,7 @@ pub(crate) async fn delifeq(store: &Store<'_>, arguments: &[Bytes]) -> Result<Re
     delex(store, &[arguments[0].clone(), arguments[1].clone(), only, arguments[2].clone()]).await
 }
 
-/// XXH3 with 64 bits, as Redis 8.4 computes and writes it.
+/// Returns the 64-bit XXH3 hash, formatted as in Redis 8.4.
 fn digest_of(value: &[u8]) -> String {
     format!("{:016x}", xxhash_rust::xxh3::xxh3_64(value))
 }
@@ -109,9 +110,9 @@ fn digest_of(value: &[u8]) -> String {
 mod tests {
     use super::digest_of;
 
-    /// Of the reference implementation.
+    /// The expected values come from the reference implementation.
     #[test]
-    fn digests_are_those_of_xxh3() {
+    fn digests_match_xxh3() {
         assert_eq!(digest_of(b""), "2d06800538d394c2");
         assert_eq!(digest_of(b"abc"), "78af5f94892f3950");
     }

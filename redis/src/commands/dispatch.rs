@@ -1,4 +1,4 @@
-//! Carrying out the commands that need the store, by the functions that the [table](crate::catalogue::table) names.
+//! Executes the commands that need the store, by calling their handlers from the [table](crate::catalogue::table).
 
 use super::lists::End;
 use super::sets::Combination::{Difference, Intersection, Union};
@@ -20,7 +20,7 @@ use dynamo::ring::LEVEL_EXPIRING_FIELDS;
 use futures::future::BoxFuture;
 use futures::{FutureExt, TryFutureExt};
 
-/// Carries out a command whose number of arguments has been checked.
+/// Executes a command whose arity has already been checked.
 pub(crate) async fn carry_out(
     store: &Store<'_>,
     spec: &'static Spec,
@@ -28,7 +28,7 @@ pub(crate) async fn carry_out(
 ) -> Result<Reply, CommandError> {
     check_level(store.inner, spec)?;
     let reply = function_of(spec.id, store, arguments).await?;
-    // A field that is asked for a million times is held once, but sent a million times.
+    // A field that is requested a million times is in memory only once, but would be sent a million times.
     let bytes_max = store.limits().connection_reply_bytes_max;
     match spec.access == Access::Read && reply.bytes() > bytes_max {
         true => Err(CommandError::ReplyTooLarge { bytes_max }),
@@ -36,7 +36,7 @@ pub(crate) async fn carry_out(
     }
 }
 
-/// Refuses a command whose data not every member can read, or that it may not know.
+/// Rejects a command if the data level is too low for it: some members might not know the command or be able to read its data.
 pub(crate) fn check_level(store: &dyn KeyValue, spec: &'static Spec) -> Result<(), CommandError> {
     if !spec.expires_fields() || store.level() >= LEVEL_EXPIRING_FIELDS {
         return Ok(());
@@ -44,10 +44,10 @@ pub(crate) fn check_level(store: &dyn KeyValue, spec: &'static Spec) -> Result<(
     Err(CommandError::Unsupported { what: spec.name.to_owned(), reason: unsupported::EXPIRING_FIELDS })
 }
 
-/// Makes the function that calls those of the table.
+/// Generates the function that dispatches to the handlers in the table.
 macro_rules! dispatcher {
     (($store:ident, $arguments:ident) $($id:ident $facts:tt $(=> $run:expr)?,)*) => {
-        /// What a command does. Boxed, since a future of any of them would be as large as the largest.
+        /// Calls a command's handler. The future is boxed, because otherwise it would be as large as that of the largest handler.
         fn function_of<'a>(
             id: Id,
             $store: &'a Store<'a>,

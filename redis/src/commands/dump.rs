@@ -1,4 +1,4 @@
-//! DUMP and RESTORE: keys in Redis's own format, to and from any Redis.
+//! DUMP and RESTORE, which use Redis's serialization format and so interoperate with any Redis server.
 
 use super::store::{Found, Store};
 use super::stream_trees::Stream;
@@ -23,7 +23,7 @@ pub(crate) async fn dump(store: &Store<'_>, key: &Bytes) -> Result<Reply, Comman
     Ok(value.map_or(Reply::Null, |value| Reply::Bulk(rdb::dump(&value))))
 }
 
-/// What a key holds, as Redis has it.
+/// Returns the complete value of a key in its RDB representation.
 pub(crate) async fn value_of(
     store: &Store<'_>,
     key: &Bytes,
@@ -73,7 +73,7 @@ pub(crate) async fn restore(store: &Store<'_>, arguments: &[Bytes]) -> Result<Re
     Ok(Reply::OK)
 }
 
-/// Makes a key that is not there hold a value.
+/// Writes a value to a key that does not exist.
 async fn write(
     store: &Store<'_>,
     key: &Bytes,
@@ -113,7 +113,7 @@ impl Options {
                     options.absolute = true;
                     rest
                 }
-                // By which Redis chooses what to evict; nothing is evicted here.
+                // Redis uses IDLETIME and FREQ for eviction. Annulus never evicts, so it only validates them.
                 (b"idletime", [seconds, rest @ ..]) => {
                     let seconds = integer(seconds).ok_or(CommandError::NotInteger)?;
                     if seconds < 0 {

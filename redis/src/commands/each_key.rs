@@ -1,4 +1,4 @@
-//! Reading several keys for one command, each for itself.
+//! Reads several keys for one command, concurrently and not atomically.
 
 use super::store::{Found, Store};
 use crate::protocol::error::CommandError;
@@ -6,19 +6,20 @@ use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 
-/// Most reads of one command at once. While one waits for another replica, its own copy is held: keys can be large.
+/// Maximum number of concurrent reads for one command. Each read retains its local copy, which can be large, while it waits for
+/// another replica.
 const READS_MAX: usize = 64;
-/// How many are begun before any was read, and how large a value is expected to be, in bytes.
+/// The initial number of concurrent reads, and the initial estimate of a value's size in bytes.
 const READS_FIRST: usize = 4;
 const UNKNOWN_BYTES: usize = 1 << 20;
 
-/// How many keys a command reads at once. The larger they turn out, the fewer.
+/// An adaptive limit on the concurrent reads of a command. It decreases as the values get larger.
 pub(super) struct AtOnce {
-    /// What they may have together, in bytes.
+    /// Maximum total size of the values being read, in bytes.
     bytes_max: usize,
-    /// How large the next ones are expected to be.
+    /// Estimated size of each of the next values, in bytes.
     bytes: usize,
-    /// How many.
+    /// The current number of keys to read concurrently.
     pub(super) keys: usize,
 }
 
@@ -28,19 +29,20 @@ impl AtOnce {
         Self { bytes_max, bytes: UNKNOWN_BYTES, keys: READS_FIRST }
     }
 
-    /// Takes note of a key that was read.
+    /// Adjusts the limit after a key has been read.
     pub(super) fn note(&mut self, found: &Found) {
         self.bytes = found.object().encoded_len().max(self.bytes - self.bytes / 4);
         let fitting = self.bytes_max / self.bytes.max(1);
-        // One more for each that was read, so that many large ones behind a small one are noticed in time.
+        // Grow by only one for each read, so that many large values after a small one are detected in time.
         self.keys = (self.keys + 1).max(READS_FIRST).min(fitting.clamp(1, READS_MAX));
     }
 }
 
-/// Reads keys and hands each over as soon as it is there, with its place; so nothing is held but what the caller keeps.
+/// Reads keys and passes each result to `each` as soon as it arrives, with the key's index. Only the data that the caller retains
+/// stays in memory.
 ///
 /// # Errors
-/// The first of a read or of the caller; the other keys are not waited for.
+/// Returns the first error from a read or from `each`, without waiting for the other keys.
 pub(crate) async fn read_each<'a>(
     store: &Store<'_>,
     keys: impl Iterator<Item = &'a Bytes>,

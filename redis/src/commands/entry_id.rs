@@ -1,4 +1,4 @@
-//! The IDs of the entries of streams.
+//! Stream entry IDs.
 
 use crate::protocol::error::CommandError;
 use prost::Message;
@@ -6,13 +6,13 @@ use std::fmt;
 
 const INVALID_ID: CommandError = CommandError::Fixed("ERR Invalid stream ID specified as stream command argument");
 
-/// Number of an entry.
+/// The ID of a stream entry.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Message)]
 pub struct EntryId {
     /// Milliseconds since 1970.
     #[prost(uint64, tag = "1")]
     pub ms: u64,
-    /// Its place among those of the same time.
+    /// The sequence number within that millisecond.
     #[prost(uint64, tag = "2")]
     pub sequence: u64,
 }
@@ -41,18 +41,18 @@ impl EntryId {
         }
     }
 
-    /// 16 bytes, in whose order the numbers are.
+    /// Encodes the ID as 16 bytes that sort in ID order.
     pub(crate) fn to_bytes(self) -> [u8; 16] {
         (u128::from(self.ms) << 64 | u128::from(self.sequence)).to_be_bytes()
     }
 
-    /// The number that these bytes are.
+    /// Decodes the output of `to_bytes`.
     pub(crate) fn from_bytes(bytes: [u8; 16]) -> Self {
         let number = u128::from_be_bytes(bytes);
         Self { ms: (number >> 64) as u64, sequence: number as u64 }
     }
 
-    /// A number as clients write it; `sequence`: what is meant if they leave out the second part.
+    /// Parses an ID sent by a client. `sequence` is the default if the second part is omitted.
     pub(crate) fn parse(text: &[u8], sequence: u64) -> Result<Self, CommandError> {
         let text = std::str::from_utf8(text).map_err(|_| INVALID_ID)?;
         let (ms, sequence) = match text.split_once('-') {

@@ -1,4 +1,4 @@
-//! Expiry of single fields of a hash: HEXPIRE, HTTL and their forms, HPERSIST, HGETEX, HSETEX.
+//! Hash field expiry: HEXPIRE, HTTL and their variants, HPERSIST, HGETEX, HSETEX.
 
 use super::collection::keys_of;
 use super::fields::Hash;
@@ -11,14 +11,14 @@ use crate::protocol::reply::Reply;
 use bytes::Bytes;
 use dynamo::object::{ExpiryCondition, Kind};
 
-/// The last moment that a field can expire at, as in Redis, in milliseconds since 1970: in the year 4199.
+/// The latest expiry time of a field, in milliseconds since 1970. As in Redis, it is in the year 4199.
 const LAST_MS: u64 = (1 << 46) - 1;
 
 const TWO_TIMES: CommandError =
     CommandError::Fixed("ERR Only one of EX, PX, EXAT, PXAT or KEEPTTL arguments can be specified");
 const TWO_CONDITIONS: CommandError = CommandError::Fixed("ERR Only one of FXX or FNX arguments can be specified");
 
-/// When a field expires that was given this number, in milliseconds since 1970.
+/// Converts a time argument to a field's expiry time, in milliseconds since 1970.
 fn field_expires_at(
     command: &'static str,
     number: &Bytes,
@@ -33,8 +33,10 @@ fn field_expires_at(
     at_ms.filter(|&at_ms| at_ms <= LAST_MS).ok_or(CommandError::ExpireTime(command))
 }
 
-/// `HEXPIRE key time [NX | XX | GT | LT] FIELDS numfields field [field …]` and its forms. Answers for each field 1, or 2 if the time
-/// is past and the field gone; 0: its expiry is not as asked for; -2: there is no such field.
+/// `HEXPIRE key time [NX | XX | GT | LT] FIELDS numfields field [field …]` and its variants.
+///
+/// Replies for each field with 1 if the expiry was set, 2 if the time is in the past and the field was deleted, 0 if the
+/// condition is not met, or -2 if the field does not exist.
 pub(super) async fn hexpire(
     store: &Store<'_>,
     command: &'static str,
@@ -71,7 +73,8 @@ pub(super) async fn hexpire(
     Ok(Reply::Array(outcomes.into_iter().map(Reply::Integer).collect()))
 }
 
-/// `HTTL key FIELDS numfields field [field …]` and its forms. -1: the field never expires; -2: there is no such field.
+/// `HTTL key FIELDS numfields field [field …]` and its variants. Replies with -1 for a field without expiry, and -2 for a missing
+/// field.
 pub(super) async fn httl(
     store: &Store<'_>,
     arguments: &[Bytes],
@@ -94,7 +97,8 @@ pub(super) async fn httl(
     Ok(Reply::Array(times))
 }
 
-/// `HPERSIST key FIELDS numfields field [field …]`. Answers for each field 1, or what HTTL does.
+/// `HPERSIST key FIELDS numfields field [field …]`. Replies for each field with 1 if its expiry was removed, or with -1 or -2 as
+/// HTTL does.
 pub(super) async fn hpersist(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     store.read(&arguments[1]).await?.of_kind(Kind::Hash)?;
     let fields = keys_of(named(&arguments[2..], NOT_POSITIVE)?);
@@ -151,18 +155,18 @@ pub(super) async fn hgetex(
     Ok(Reply::Array(values))
 }
 
-/// What HSETEX is asked for.
+/// The parsed arguments of HSETEX.
 struct Asked<'a> {
-    /// Whether all fields have to be there, or none; `None`: neither.
+    /// `Some(true)` if all fields must exist (FXX), and `Some(false)` if none may exist (FNX).
     present: Option<bool>,
-    /// When they expire then; the outer `None`: as before.
+    /// The new expiry time. The outer `None` preserves the current one.
     expiry: Option<Option<u64>>,
-    /// Fields, each with its value behind it.
+    /// Alternating fields and values.
     pairs: &'a [Bytes],
 }
 
 impl<'a> Asked<'a> {
-    /// Reads what comes behind the key.
+    /// Parses the arguments after the key.
     fn parse(command: &'static str, mut words: &'a [Bytes], now_ms: u64) -> Result<Self, CommandError> {
         let arity = || CommandError::Arity(command.to_owned());
         let (mut present, mut expiry) = (None, None);
@@ -201,8 +205,8 @@ impl<'a> Asked<'a> {
     }
 }
 
-/// `HSETEX key [FNX | FXX] [EX seconds | PX milliseconds | EXAT seconds | PXAT milliseconds | KEEPTTL] FIELDS numfields field value
-/// [field value …]`. Answers 1, or 0 if the fields are not there as asked for.
+/// `HSETEX key [FNX | FXX] [EX seconds | PX milliseconds | EXAT seconds | PXAT milliseconds | KEEPTTL] FIELDS numfields field
+/// value [field value …]`. Replies with 1, or with 0 if the FNX or FXX condition is not met.
 pub(super) async fn hsetex(
     store: &Store<'_>,
     command: &'static str,

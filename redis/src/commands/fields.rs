@@ -1,6 +1,6 @@
-//! A hash: its fields and, once some of them expire by themselves, when: in the order of their times, and by their names.
+//! The storage of a hash: its fields and, if any of them expire, two indexes of expiry times, ordered by time and by name.
 //!
-//! What has expired is gone for every command from that moment on. It is removed in the background, some fields at a time.
+//! An expired field is immediately invisible to all commands. It is deleted later, in batches in the background.
 
 use super::collection::Collection;
 use super::store::{Found, Store};
@@ -10,29 +10,30 @@ use bytes::{BufMut, Bytes, BytesMut};
 use dynamo::object::{FieldExpiry, Kind};
 use std::collections::HashMap;
 
-/// The trees: fields with their values; those that expire by time and name; the same by name, with their times.
+/// The trees of a hash: field values by name, expiring fields by time and name, and expiry times by name.
 const FIELDS: usize = 0;
 const TIMES: usize = 1;
 const NAMES: usize = 2;
 
-/// Fields that are looked at together where some have expired.
+/// Number of fields to read in each batch when filtering out expired fields.
 const FIELDS_AT_ONCE: u64 = 1024;
-/// Most expired fields that are removed in one step, while others wait.
+/// Maximum number of expired fields to delete in one transaction, during which other commands wait.
 const REMOVED_MAX: u64 = 128;
 
-/// A field and when it expires, in milliseconds since 1970.
+/// A field and its expiry time, in milliseconds since 1970.
 pub(super) type TimedEntry = (Entry, Option<u64>);
 
-/// A hash that a command works on. Fields are named by their [hash_prefixed](crate::collections::hash_prefixed) keys.
+/// A hash opened by a command. Fields are identified by their [hash_prefixed](crate::collections::hash_prefixed) keys.
 pub(crate) struct Hash<'a> {
     collection: Collection<'a>,
     bytes_max: usize,
     now_ms: u64,
-    /// How many fields have expired and are still stored.
+    /// Number of fields that have expired but are still stored.
     expired: u64,
 }
 
-/// The key of a field in the order of times. Of those that expire together, neighbours are in the same pages as in the other trees.
+/// Returns a field's key in the index by time. Fields with the same expiry time are in the same order as in the other trees, so
+/// deleting them touches neighbouring pages.
 fn place_key(at_ms: u64, field: &[u8]) -> Bytes {
     let mut key = BytesMut::with_capacity(8 + field.len());
     key.put_u64(at_ms);
@@ -40,7 +41,7 @@ fn place_key(at_ms: u64, field: &[u8]) -> Bytes {
     key.freeze()
 }
 
-/// A time in front of some bytes.
+/// Decodes the time in the first eight bytes.
 fn time_of(bytes: &[u8]) -> u64 {
     bytes.iter().take(8).fold(0, |time, &byte| time << 8 | u64::from(byte))
 }
@@ -50,12 +51,12 @@ impl<'a> Hash<'a> {
         Self { collection, bytes_max: store.limits().connection_reply_bytes_max, now_ms, expired: 0 }
     }
 
-    /// The hash of a key; an empty one if there is none.
+    /// Opens the hash at a key, or an empty one if the key does not exist.
     pub(crate) async fn open(store: &'a Store<'a>, key: &'a Bytes) -> Result<Self, CommandError> {
         Self::of(store, key, &store.read(key).await?).await
     }
 
-    /// The same of a key that was read.
+    /// Opens the hash at a key that has already been read.
     pub(crate) async fn of(store: &'a Store<'a>, key: &'a Bytes, found: &Found) -> Result<Self, CommandError> {
         let mut hash = Self::new(store, Collection::of(store, key, Kind::Hash, found)?, found.now_ms());
         if hash.is_timed() && hash.collection.field_expiry.is_some_and(|fields| fields.first_ms <= hash.now_ms) {
@@ -65,7 +66,7 @@ impl<'a> Hash<'a> {
         Ok(hash)
     }
 
-    /// The hash of a key, to change these fields: what is needed for that is read at once, and those that have expired are removed.
+    /// Opens a hash in order to modify these fields. Prefetches their pages, and deletes those of the fields that have expired.
     pub(crate) async fn open_for(
         store: &'a Store<'a>,
         key: &'a Bytes,
@@ -76,7 +77,7 @@ impl<'a> Hash<'a> {
         if !hash.is_timed() {
             return Ok(hash);
         }
-        // The first and the last are looked at when it is saved.
+        // `save` reads the first and last expiry times, so prefetch them too.
         let mut places = vec![place_key(0, b""), place_key(u64::MAX, b"")];
         let mut expired = Vec::new();
         for field in fields {
@@ -91,7 +92,7 @@ impl<'a> Hash<'a> {
         Ok(hash)
     }
 
-    /// One with these fields, to take the place of whatever the key holds. Of several values of a field the last counts.
+    /// Creates a hash with these fields. Saving it replaces the key's current value. If a field is repeated, the last value wins.
     pub(crate) async fn filled(
         store: &'a Store<'a>,
         key: &'a Bytes,
@@ -111,7 +112,7 @@ impl<'a> Hash<'a> {
         Ok(hash)
     }
 
-    /// Makes the key hold this. An empty hash is deleted.
+    /// Writes the hash to its key, or deletes the key if the hash is empty.
     pub(crate) async fn save(mut self) -> Result<(), CommandError> {
         if self.is_timed() {
             self.collection.field_expiry = self.field_expiry().await?;
@@ -133,22 +134,22 @@ impl<'a> Hash<'a> {
         Ok(Some(FieldExpiry { first_ms: time_of(&first.key), last_ms: last.map(|last| time_of(&last.key)) }))
     }
 
-    /// Whether any field expires.
+    /// Whether any field has an expiry time.
     pub(crate) fn is_timed(&self) -> bool {
         self.collection.trees().len() > NAMES
     }
 
-    /// Whether it is a single page.
+    /// Whether the fields fit in a single page.
     pub(crate) fn is_small(&self) -> bool {
         self.collection.trees()[FIELDS].is_leaf()
     }
 
-    /// How many fields it has.
+    /// Returns the number of unexpired fields.
     pub(crate) fn len(&self) -> u64 {
         self.collection.len().saturating_sub(self.expired)
     }
 
-    /// Reads all at once what is needed to look at these fields.
+    /// Prefetches the pages needed to look up these fields.
     pub(crate) async fn load(&mut self, fields: &[Bytes]) -> Result<(), CommandError> {
         self.collection.load_keys(FIELDS, fields).await?;
         if self.is_timed() {
@@ -157,7 +158,7 @@ impl<'a> Hash<'a> {
         Ok(())
     }
 
-    /// When a field expires, or has expired.
+    /// Returns a field's expiry time, even if it has passed.
     async fn time(&mut self, field: &Bytes) -> Result<Option<u64>, CommandError> {
         if !self.is_timed() {
             return Ok(None);
@@ -166,14 +167,14 @@ impl<'a> Hash<'a> {
         Ok(entry.map(|entry| time_of(&entry.value)))
     }
 
-    /// When a field expires; the outer `None`: there is no such field.
+    /// Returns a field's expiry time. The outer `None` means that the field does not exist or has expired.
     pub(crate) async fn expiry(&mut self, field: &Bytes) -> Result<Option<Option<u64>>, CommandError> {
         let at_ms = self.time(field).await?;
         let (_, is_stored) = self.collection.with(FIELDS, |fields| fields.rank(field)).await?;
         Ok((is_stored && at_ms.is_none_or(|at_ms| at_ms > self.now_ms)).then_some(at_ms))
     }
 
-    /// The value of a field.
+    /// Returns the value of a field.
     pub(crate) async fn value(&mut self, field: &Bytes) -> Result<Option<Bytes>, CommandError> {
         if self.expired > 0 && self.time(field).await?.is_some_and(|at_ms| at_ms <= self.now_ms) {
             return Ok(None);
@@ -181,7 +182,7 @@ impl<'a> Hash<'a> {
         Ok(self.collection.with(FIELDS, |fields| fields.find(field)).await?.map(|entry| entry.value))
     }
 
-    /// Values of fields.
+    /// Returns the values of several fields.
     pub(crate) async fn values(&mut self, fields: &[Bytes]) -> Result<Vec<Option<Bytes>>, CommandError> {
         self.collection.load_keys(FIELDS, fields).await?;
         if self.expired > 0 {
@@ -194,12 +195,12 @@ impl<'a> Hash<'a> {
         Ok(values)
     }
 
-    /// Has a field hold a value. When it expires stays as it is.
+    /// Sets the value of a field, and preserves its expiry time.
     pub(crate) async fn set(&mut self, entry: &Entry) -> Result<(), CommandError> {
         self.collection.with(FIELDS, |fields| fields.set(entry)).await.map(drop)
     }
 
-    /// Has a field that is there expire at this time, or never. A time that is past removes it.
+    /// Sets or clears the expiry time of an existing field. A time in the past deletes the field.
     pub(crate) async fn expire(&mut self, field: &Bytes, at_ms: Option<u64>) -> Result<(), CommandError> {
         match at_ms {
             Some(past_ms) if past_ms <= self.now_ms => self.take(field).await.map(drop),
@@ -237,7 +238,7 @@ impl<'a> Hash<'a> {
         Ok(taken.map(|entry| entry.value))
     }
 
-    /// Removes some of the fields that have expired, and tells how many are left.
+    /// Deletes one batch of expired fields, and returns how many remain.
     pub(crate) async fn take_expired(&mut self) -> Result<u64, CommandError> {
         let count = self.expired.min(REMOVED_MAX);
         let expired = self.collection.entries(TIMES, 0..count).await?;
@@ -249,7 +250,7 @@ impl<'a> Hash<'a> {
         Ok(self.expired)
     }
 
-    /// All fields, unless they are more than a reply may have.
+    /// Returns all unexpired fields. Fails if they exceed the maximum reply size.
     pub(crate) async fn entries(&mut self) -> Result<Vec<Entry>, CommandError> {
         if self.expired == 0 {
             return self.collection.entries(FIELDS, 0..u64::MAX).await;
@@ -257,7 +258,7 @@ impl<'a> Hash<'a> {
         Ok(self.timed_entries().await?.into_iter().map(|(entry, _)| entry).collect())
     }
 
-    /// The same with when they expire.
+    /// Returns all unexpired fields with their expiry times. Fails if they exceed the maximum reply size.
     pub(crate) async fn timed_entries(&mut self) -> Result<Vec<TimedEntry>, CommandError> {
         let (mut all, mut bytes, mut from) = (Vec::new(), 0, 0);
         while from < self.collection.len() {
@@ -276,7 +277,7 @@ impl<'a> Hash<'a> {
         Ok(all)
     }
 
-    /// Says of stored fields that follow each other when they expire, and leaves out those that have.
+    /// Adds the expiry times to a run of consecutive stored fields, and drops the expired ones.
     async fn with_times(&mut self, entries: Vec<Entry>) -> Result<Vec<TimedEntry>, CommandError> {
         let (Some(first), Some(last)) = (entries.first(), entries.last()) else { return Ok(Vec::new()) };
         let mut times = HashMap::new();
@@ -295,7 +296,7 @@ impl<'a> Hash<'a> {
         Ok(timed.filter(|(_, at_ms)| at_ms.is_none_or(|at_ms| at_ms > self.now_ms)).collect())
     }
 
-    /// About `count` fields from a cursor on, and the cursor to go on with.
+    /// Returns about `count` fields starting at `cursor`, and the next cursor.
     pub(crate) async fn scan(&mut self, cursor: u64, count: u64) -> Result<(Vec<Entry>, u64), CommandError> {
         let (entries, next) = self.collection.scan(FIELDS, cursor, count).await?;
         if self.expired == 0 {
@@ -304,17 +305,17 @@ impl<'a> Hash<'a> {
         Ok((self.with_times(entries).await?.into_iter().map(|(entry, _)| entry).collect(), next))
     }
 
-    /// The fields in these places among those that have not expired.
+    /// Returns the fields at these indexes, counting only unexpired fields.
     pub(crate) async fn pick(&mut self, places: &[u64]) -> Result<Vec<Entry>, CommandError> {
         let expired = self.expired_places().await?;
-        // So many fields that are there come before each of them.
+        // For each expired field, the number of unexpired fields before it.
         let before: Vec<u64> = (0..).zip(expired).map(|(number, place)| place - number).collect();
         let stored = |&place: &u64| place + before.partition_point(|&before| before <= place) as u64;
         let places: Vec<u64> = places.iter().map(stored).collect();
         self.collection.pick(FIELDS, &places).await
     }
 
-    /// The places of fields that have expired, in ascending order.
+    /// Returns the indexes of the expired fields, in ascending order.
     async fn expired_places(&mut self) -> Result<Vec<u64>, CommandError> {
         let (mut places, mut from) = (Vec::new(), 0);
         while from < self.expired {
@@ -329,7 +330,7 @@ impl<'a> Hash<'a> {
     }
 }
 
-/// Removes some fields of a hash that have expired, in a transaction. Tells how many are left.
+/// Deletes one batch of a hash's expired fields, in a transaction. Returns how many remain.
 pub(crate) async fn remove_expired(store: &Store<'_>, key: &Bytes) -> Result<u64, CommandError> {
     let mut hash = Hash::open(store, key).await?;
     if hash.expired == 0 {

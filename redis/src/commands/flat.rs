@@ -1,5 +1,5 @@
-//! Collections as data level 1 stores them: lists, sorted sets and streams whole, in one value; sets and hashes in cells
-//! that merge. They are read for good, and written as long as nodes of that release may have to read them.
+//! The storage format of collections at data level 1. Lists, sorted sets and streams are a single value, and sets and hashes
+//! consist of mergeable cells. This format is always readable, and is written only while level 1 nodes may need to read it.
 
 use super::scores;
 use super::store::Store;
@@ -12,7 +12,7 @@ use dynamo::object::{Change, Kind, Visible};
 use prost::Message;
 use std::collections::BTreeMap;
 
-/// The entries of each tree of such a collection, and what its kind keeps besides.
+/// Decodes a level 1 collection into the entries of each tree and the metadata specific to its data type.
 pub(super) fn read(visible: Visible<'_>) -> Result<(Vec<Vec<Entry>>, Bytes), CommandError> {
     let mut data = visible.packed();
     let mut entries = Vec::new();
@@ -51,7 +51,7 @@ fn field((name, value): (&Bytes, Bytes)) -> Entry {
     Entry { key: hash_prefixed(name), value }
 }
 
-/// Makes a key hold a collection with these entries in its trees.
+/// Writes a collection with these entries in its trees to a key, in the level 1 format.
 pub(super) async fn write(
     store: &Store<'_>,
     key: &Bytes,
@@ -86,7 +86,7 @@ pub(super) async fn write(
     store.write_packed(key, kind, &data).await
 }
 
-/// Changes no cells but those that have to be: others may be changed by a node of level 1 at the same time.
+/// Writes only the cells that differ, because a level 1 node may be changing other cells concurrently.
 async fn write_cells(store: &Store<'_>, key: &Bytes, kind: Kind, entries: Vec<Entry>) -> Result<(), CommandError> {
     let found = store.read(key).await?;
     let before: BTreeMap<Bytes, Bytes> = match found.of_kind(kind)? {
@@ -99,7 +99,7 @@ async fn write_cells(store: &Store<'_>, key: &Bytes, kind: Kind, entries: Vec<En
     let gone: Vec<Bytes> = before.keys().filter(|name| !after.contains_key(*name)).cloned().collect();
     let new: Vec<(Bytes, Bytes)> =
         after.into_iter().filter(|(name, value)| before.get(name) != Some(value)).collect();
-    // What is added first keeps the key, and its expiry, where nothing else is left.
+    // Add before removing. Otherwise the key could become empty in between, and lose its expiry time.
     if !new.is_empty() {
         let change = match kind {
             Kind::Set => Change::AddMembers(new.into_iter().map(|(name, _)| name).collect()),

@@ -1,4 +1,4 @@
-//! Places: GEOADD, GEOSEARCH and the like. They are members of sorted sets, and their scores are cells of a grid.
+//! Geospatial commands, such as GEOADD and GEOSEARCH. Locations are members of sorted sets, with geohashes as their scores.
 
 use super::geohash::{Area, Point};
 use super::scores::{Members, SortedSet};
@@ -16,7 +16,7 @@ fn number(text: &Bytes, error: &'static str) -> Result<f64, CommandError> {
     float(text).ok_or(CommandError::Fixed(error))
 }
 
-/// A longitude and a latitude.
+/// Parses a longitude and a latitude.
 fn parse_point(longitude: &Bytes, latitude: &Bytes) -> Result<Point, CommandError> {
     let (longitude, latitude) = (float(longitude).ok_or(NOT_FLOAT)?, float(latitude).ok_or(NOT_FLOAT)?);
     Point::new(longitude, latitude).ok_or_else(|| {
@@ -24,7 +24,7 @@ fn parse_point(longitude: &Bytes, latitude: &Bytes) -> Result<Point, CommandErro
     })
 }
 
-/// How many metres a unit has.
+/// Returns the length of a unit in metres.
 fn unit(name: &Bytes) -> Result<f64, CommandError> {
     match name.to_ascii_lowercase().as_slice() {
         b"m" => Ok(1.0),
@@ -35,7 +35,7 @@ fn unit(name: &Bytes) -> Result<f64, CommandError> {
     }
 }
 
-/// A GEOADD as the ZADD that it stands for, which nodes of every release know. What cannot be one is returned as it is.
+/// Rewrites a GEOADD as the equivalent ZADD, which nodes of every release support. Invalid arguments are returned unchanged.
 pub(crate) fn as_zadd(arguments: Vec<Bytes>) -> Vec<Bytes> {
     scored(&arguments).unwrap_or(arguments)
 }
@@ -61,7 +61,7 @@ pub(crate) async fn geoadd(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
     zadd(store, &scored(arguments)?).await
 }
 
-/// Where members are.
+/// Returns the locations of members.
 async fn points(store: &Store<'_>, key: &Bytes, members: &[Bytes]) -> Result<Vec<Option<Point>>, CommandError> {
     let scores = SortedSet::open(store, key).await?.scores(members).await?;
     Ok(scores.into_iter().map(|score| score.map(Point::of_score)).collect())
@@ -100,19 +100,19 @@ fn distance_reply(distance: f64) -> Reply {
     Reply::Text(format!("{distance:.4}"))
 }
 
-/// What is searched, and how it is returned.
+/// The parsed options of a geospatial search.
 #[derive(Default)]
 struct Search<'a> {
     middle: Option<Point>,
-    /// Whether the middle was told by a member. If there is no such key, it may still be unknown.
+    /// Whether the centre was given as a member. `middle` can still be `None` if the key does not exist.
     from_member: bool,
     area: Option<Area>,
-    /// Metres of the unit in which distances are told.
+    /// The length in metres of the unit for returned distances.
     metres: f64,
-    /// Whether the nearest come first, or the furthest.
+    /// The sort order, if one was requested: nearest first (ASC) or furthest first (DESC).
     nearest_first: Option<bool>,
     count: Option<usize>,
-    /// Whether any will do, and not just the nearest.
+    /// Whether any `count` matches suffice (ANY), instead of the nearest ones.
     any: bool,
     with_distance: bool,
     with_hash: bool,
@@ -151,7 +151,7 @@ impl<'a> Search<'a> {
         Ok(())
     }
 
-    /// Options of all forms. Those that say where to search are of GEOSEARCH and GEOSEARCHSTORE only.
+    /// Parses the options of all search commands. Only GEOSEARCH and GEOSEARCHSTORE accept those that define the search area.
     async fn parse(
         &mut self,
         set: &mut SortedSet<'_>,
@@ -205,7 +205,7 @@ impl<'a> Search<'a> {
         Ok(())
     }
 
-    /// Says so if options are missing, or do not go together.
+    /// Fails if required options are missing or options conflict.
     fn check(&self, id: Id, name: &Bytes) -> Result<(), CommandError> {
         let error = |text: String| Err(CommandError::Text(format!("ERR {text}")));
         if self.destination.is_some() && (self.with_distance || self.with_hash || self.with_coordinates) {
@@ -227,7 +227,7 @@ impl<'a> Search<'a> {
         Ok(())
     }
 
-    /// What is found, in the order that is wanted.
+    /// Returns the matching members in the requested order.
     async fn find(&self, set: &mut SortedSet<'_>, bytes_max: usize) -> Result<Vec<Found>, CommandError> {
         let (Some(middle), Some(area)) = (self.middle, self.area) else { return Ok(Vec::new()) };
         let enough = self.count.filter(|_| self.any).unwrap_or(usize::MAX);
@@ -241,7 +241,7 @@ impl<'a> Search<'a> {
             if bytes > bytes_max { Err(CommandError::ReplyTooLarge { bytes_max }) } else { Ok(all.len() < enough) }
         };
         set.look_between(&area.scores(middle), look).await?;
-        // The nearest are wanted unless any will do.
+        // COUNT without ANY implies ascending order.
         match self.nearest_first.or_else(|| (self.count.is_some() && !self.any).then_some(true)) {
             Some(true) => all.sort_by(|one, other| one.distance.total_cmp(&other.distance)),
             Some(false) => all.sort_by(|one, other| other.distance.total_cmp(&one.distance)),

@@ -1,22 +1,22 @@
-//! Places on earth as numbers of 52 bits, the same as Redis's, so that sorted sets go over in both directions.
+//! Encodes locations as 52-bit geohashes. They are identical to Redis's, so sorted sets can be migrated in both directions.
 //!
-//! A grid divides the world by two in each direction and step. The bits of a column and a row in turn are the number of a cell, so that
-//! all places in it have numbers that follow each other (G. M. Morton, 1966; Gustavo Niemeyer's geohash, 2008).
+//! Each step of the grid halves its cells in both directions. A cell's number interleaves the bits of its column and row, so the
+//! locations in a cell have consecutive geohashes (G. M. Morton, 1966; Gustavo Niemeyer's geohash, 2008).
 
 use std::f64::consts::FRAC_PI_2;
 
-/// Divisions of the finest grid.
+/// Number of steps of the finest grid.
 pub(super) const STEPS_MAX: u32 = 26;
-/// Ends of the world; Web Mercator leaves out the poles.
+/// The coordinate limits. Web Mercator excludes the poles.
 const LONGITUDE_MAX: f64 = 180.0;
 const LATITUDE_MAX: f64 = 85.051_128_78;
 /// In metres: the mean radius for WGS 84, and half of the width of the projected world.
 const EARTH_RADIUS: f64 = 6_372_797.560_856;
 const MERCATOR_MAX: f64 = 20_037_726.37;
 
-/// How often a cell is divided that lies only partly in what is searched.
+/// Maximum number of times to subdivide a cell that is only partly inside the search area.
 const DIVISIONS_MAX: u32 = 3;
-/// More than what is lost by rounding, in degrees: a tenth of a millimetre.
+/// A margin that exceeds any rounding error, in degrees. It is about a tenth of a millimetre.
 const DEGREES_ROUNDED: f64 = 1e-9;
 
 /// A point on the earth, in degrees.
@@ -26,14 +26,14 @@ pub(super) struct Point {
     pub(super) latitude: f64,
 }
 
-/// What is searched around a place, in metres.
+/// The search area around a centre, in metres.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Area {
     Circle { radius: f64 },
     Box { width: f64, height: f64 },
 }
 
-/// A cell of the grid of so many steps.
+/// A cell of the grid that has been halved `steps` times.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Cell {
     column: u32,
@@ -42,18 +42,18 @@ struct Cell {
 }
 
 impl Point {
-    /// `None`: it is outside of the map.
+    /// Returns `None` if the coordinates are out of range.
     pub(super) fn new(longitude: f64, latitude: f64) -> Option<Self> {
         let is_inside = longitude.abs() <= LONGITUDE_MAX && latitude.abs() <= LATITUDE_MAX;
         is_inside.then_some(Self { longitude, latitude })
     }
 
-    /// The number as which it is stored.
+    /// Returns the sorted set score that encodes this location.
     pub(super) fn score(self) -> u64 {
         self.cell(STEPS_MAX, LATITUDE_MAX).number()
     }
 
-    /// The place of a number: the middle of its cell.
+    /// Decodes a score to the centre of its cell.
     pub(super) fn of_score(score: f64) -> Self {
         #[allow(
             clippy::cast_possible_truncation,
@@ -69,7 +69,7 @@ impl Point {
 
     fn cell(self, steps: u32, latitude_max: f64) -> Cell {
         let cells = f64::from(1_u32 << steps);
-        // The last cell has its far end, too.
+        // The last cell includes its upper boundary.
         let cell = |at: f64, max: f64| ((at + max) / (max + max) * cells).min(cells - 1.0);
         #[allow(
             clippy::cast_possible_truncation,
@@ -81,17 +81,17 @@ impl Point {
         Cell { column, row, steps }
     }
 
-    /// Eleven letters by which the place is known elsewhere: there, the grid reaches up to the poles.
+    /// Returns the standard 11-character geohash string, whose grid extends to the poles.
     pub(super) fn geohash(self) -> String {
         const LETTERS: &[u8; 32] = b"0123456789bcdefghjkmnpqrstuvwxyz";
         let number = self.cell(STEPS_MAX, 90.0).number();
-        // 52 bits are ten letters, and two bits that Redis leaves out.
+        // 52 bits give ten characters. As in Redis, the remaining two bits are dropped.
         let letter =
             |at: u32| char::from(LETTERS[usize::try_from(number >> (47 - 5 * at) & 0x1f).unwrap_or_default()]);
         (0..10).map(letter).chain(['0']).collect()
     }
 
-    /// Metres to another place, on a sphere (the haversine formula).
+    /// Returns the great-circle distance to another point in metres, by the haversine formula.
     pub(super) fn distance(self, other: Self) -> f64 {
         let half_sine = |one: f64, other: f64| ((other.to_radians() - one.to_radians()) / 2.0).sin();
         let across = half_sine(self.longitude, other.longitude);
@@ -103,7 +103,7 @@ impl Point {
         2.0 * EARTH_RADIUS * (up * up + cosines * across * across).sqrt().asin()
     }
 
-    /// Metres between the latitudes of two places.
+    /// Returns the north-south distance to another point in metres.
     fn distance_north(self, other: Self) -> f64 {
         EARTH_RADIUS * (other.latitude.to_radians() - self.latitude.to_radians()).abs()
     }
@@ -119,13 +119,13 @@ impl Cell {
         Self { column: gathered(number >> 1), row: gathered(number), steps: STEPS_MAX }
     }
 
-    /// The scores of all places in it: from the first on, up to the second.
+    /// Returns the half-open range of the scores of all locations in this cell.
     fn scores(self) -> (u64, u64) {
         let below = 2 * (STEPS_MAX - self.steps);
         (self.number() << below, (self.number() + 1) << below)
     }
 
-    /// West, east, south and north.
+    /// Returns the west, east, south and north boundaries.
     fn sides(self) -> (f64, f64, f64, f64) {
         let cells = f64::from(1_u32 << self.steps);
         let side = |at: f64, max: f64| -max + at / cells * (max + max);
@@ -138,10 +138,11 @@ impl Cell {
         )
     }
 
-    /// Adds the ranges of scores of the parts that reach within these sides. Parts that are not wholly within are divided further.
+    /// Adds the score ranges of the parts of this cell that intersect the bounding box `within`. A cell that is only partly
+    /// inside is subdivided, at most `divisions` times.
     fn add_scores(self, within: (f64, f64, f64, f64), divisions: u32, ranges: &mut Vec<(u64, u64)>) {
         let (west, east, south, north) = self.sides();
-        // The world is round.
+        // Longitudes wrap around.
         let turned = [-360.0, 0.0, 360.0].map(|turn| (west + turn, east + turn));
         let is_met = turned.iter().any(|&(west, east)| west <= within.1 && east >= within.0);
         if !is_met || south > within.3 || north < within.2 {
@@ -156,14 +157,14 @@ impl Cell {
             }
             return;
         }
-        // In the order of their scores.
+        // Visit the quadrants in score order.
         for (column, row) in [(0, 0), (0, 1), (1, 0), (1, 1)] {
             let part = Self { column: self.column * 2 + column, row: self.row * 2 + row, steps: self.steps + 1 };
             part.add_scores(within, divisions - 1, ranges);
         }
     }
 
-    /// The cell so many columns and rows away. The world is round.
+    /// Returns the cell at this offset in columns and rows, wrapping around at the edges.
     fn beside(self, columns: i32, rows: i32) -> Self {
         let last = (1 << self.steps) - 1;
         let column = self.column.wrapping_add_signed(columns) & last;
@@ -171,14 +172,14 @@ impl Cell {
     }
 }
 
-/// Puts a zero before each bit.
+/// Interleaves the bits with zeros: bit i moves to bit 2i.
 fn spread(bits: u32) -> u64 {
     let steps = [(16, 0x0000_ffff_0000_ffff), (8, 0x00ff_00ff_00ff_00ff), (4, 0x0f0f_0f0f_0f0f_0f0f)];
     let steps = steps.into_iter().chain([(2, 0x3333_3333_3333_3333), (1, 0x5555_5555_5555_5555)]);
     steps.fold(u64::from(bits), |bits, (by, mask)| (bits | bits << by) & mask)
 }
 
-/// Every other bit, from the lowest on.
+/// Extracts every other bit, starting with the lowest. The inverse of `spread`.
 fn gathered(bits: u64) -> u32 {
     let steps = [(1, 0x3333_3333_3333_3333), (2, 0x0f0f_0f0f_0f0f_0f0f), (4, 0x00ff_00ff_00ff_00ff)];
     let steps = steps.into_iter().chain([(8, 0x0000_ffff_0000_ffff), (16, 0x0000_0000_ffff_ffff)]);
@@ -187,7 +188,7 @@ fn gathered(bits: u64) -> u32 {
 }
 
 impl Area {
-    /// The distance to a place, if that is within the area around another.
+    /// Returns the distance from `middle` to `point`, if `point` is inside the area.
     pub(super) fn distance(self, middle: Point, point: Point) -> Option<f64> {
         match self {
             Self::Circle { radius } => Some(middle.distance(point)).filter(|&distance| distance <= radius),
@@ -200,18 +201,18 @@ impl Area {
         }
     }
 
-    /// Ranges of scores that together have all places of the area, and few others. Those around its middle come first.
+    /// Returns score ranges that cover all locations in the area, and few outside it. The ranges around the centre come first.
     pub(super) fn scores(self, middle: Point) -> Vec<(u64, u64)> {
         let (up, across, reach) = match self {
             Self::Circle { radius } => (radius, radius, radius),
             Self::Box { width, height } => (height / 2.0, width / 2.0, f64::hypot(width / 2.0, height / 2.0)),
         };
         let up = (up / EARTH_RADIUS).to_degrees() + DEGREES_ROUNDED;
-        // Degrees are shortest on the parallel that is next to a pole.
+        // A degree of longitude is shortest at the latitude closest to a pole.
         let across = degrees_across(across, (middle.latitude.abs() + up).min(LATITUDE_MAX)) + DEGREES_ROUNDED;
         let sides =
             (middle.longitude - across, middle.longitude + across, middle.latitude - up, middle.latitude + up);
-        // The finest grid of which three cells in each direction reach as far.
+        // Find the finest grid in which a block of 3 × 3 cells covers the bounding box.
         let mut steps = steps(reach);
         while steps > 1 && !reaches(middle.cell(steps, LATITUDE_MAX), sides) {
             steps -= 1;
@@ -221,7 +222,7 @@ impl Area {
         let around = around.map(|(columns, rows)| cell.beside(columns, rows));
         let mut ranges = Vec::new();
         for (at, cell) in around.iter().enumerate() {
-            // Of a coarse grid, a cell is beside another on both sides.
+            // In a coarse grid, the same cell can be the neighbour on both sides.
             if !around[..at].contains(cell) {
                 cell.add_scores(sides, DIVISIONS_MAX, &mut ranges);
             }
@@ -230,13 +231,14 @@ impl Area {
     }
 }
 
-/// Most degrees of longitude between two places that are no further apart, and not nearer to a pole than this.
+/// Returns the maximum difference in longitude, in degrees, between two points that are at most `metres` apart and no closer to a
+/// pole than `latitude`.
 fn degrees_across(metres: f64, latitude: f64) -> f64 {
     let half = (metres / EARTH_RADIUS / 2.0).min(FRAC_PI_2).sin() / latitude.to_radians().cos();
     2.0 * half.min(1.0).asin().to_degrees()
 }
 
-/// How fine a grid can be for cells of so many metres.
+/// Returns the number of steps of the finest grid that is suitable for cells of this size.
 fn steps(metres: f64) -> u32 {
     let halvings = (MERCATOR_MAX / metres.max(f64::MIN_POSITIVE)).log2().floor();
     #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "within these bounds")]
@@ -244,7 +246,7 @@ fn steps(metres: f64) -> u32 {
     steps
 }
 
-/// Whether a cell and those around it reach these sides, or the end of the map.
+/// Whether a cell and its neighbours extend to each side of this bounding box, or to the edge of the map.
 fn reaches(cell: Cell, (west, east, south, north): (f64, f64, f64, f64)) -> bool {
     let (from_west, to_east, from_south, to_north) = cell.sides();
     let (width, height) = (to_east - from_west, to_north - from_south);
@@ -260,7 +262,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn numbers_are_those_of_redis() {
+    fn scores_and_distances_match_redis() {
         let palermo = Point::new(13.361389, 38.115556).unwrap();
         assert_eq!(palermo.score(), 3479099956230698);
         let found = Point::of_score(3479099956230698.0);
@@ -272,7 +274,7 @@ mod tests {
     }
 
     fn points() -> impl Strategy<Value = Point> {
-        // Near the edges of the map and of cells, too.
+        // Include points near the edges of the map and of cells.
         let longitude = prop_oneof![-180.0..=180.0_f64, 179.0..=180.0_f64, -180.0..=-179.0_f64, -0.1..=0.1_f64];
         let latitude = prop_oneof![-85.0..=85.0_f64, 80.0..=85.05_f64, -85.05..=-80.0_f64, -0.1..=0.1_f64];
         (longitude, latitude).prop_map(|(longitude, latitude)| Point { longitude, latitude })
@@ -281,9 +283,9 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(20_000))]
 
-        /// What is within an area is within its ranges, of which there are few.
+        /// Every point in an area must be in one of its score ranges, and there must be few ranges.
         #[test]
-        fn no_place_of_an_area_is_missed(
+        fn score_ranges_cover_every_point_in_the_area(
             middle in points(),
             metres in prop_oneof![0.0..100.0_f64, 100.0..100_000.0_f64, 100_000.0..25_000_000.0_f64],
             flat in 0.01..1.0_f64,

@@ -11,7 +11,7 @@ use crate::rdb;
 use bytes::Bytes;
 use dynamo::object::Kind;
 
-/// What is said of a number of fields that is none.
+/// The error message for a `numfields` argument that is not a positive integer.
 pub(super) const NOT_POSITIVE: &str = "ERR Number of fields must be a positive integer";
 
 /// A field with its value.
@@ -21,7 +21,7 @@ fn field(entry: Entry) -> Field {
     (name_of(&entry.key), entry.value)
 }
 
-/// The fields of `FIELDS numfields field [field …]`.
+/// Parses `FIELDS numfields field [field …]` and returns the fields.
 pub(super) fn named<'a>(arguments: &'a [Bytes], not_positive: &'static str) -> Result<&'a [Bytes], CommandError> {
     let [word, count, fields @ ..] = arguments else { return Err(CommandError::Syntax) };
     if !word.eq_ignore_ascii_case(b"fields") {
@@ -52,8 +52,10 @@ pub(crate) async fn hsetnx(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
     Ok(Reply::Integer(i64::from(added.is_some())))
 }
 
-/// Sets fields of a hash, each with its value behind it, and when they expire; the outer `None`: as before. With `present`, all of
-/// them have to be there, or none. Tells how many were not there; `None`: they were not as asked for, and nothing is set.
+/// Sets fields of a hash from alternating fields and values, and sets their expiry time unless `expiry` is `None`.
+///
+/// `present` requires that all of the fields exist (`true`) or that none do (`false`). Returns the number of new fields, or
+/// `None` if that condition fails, in which case nothing is written.
 pub(super) async fn set(
     store: &Store<'_>,
     key: &Bytes,
@@ -79,7 +81,7 @@ pub(super) async fn set(
             hash.expire(&entry.key, at_ms).await?;
         }
     }
-    // A time that is past removes them.
+    // An expiry time in the past deletes the fields, so the length can decrease.
     let added = hash.len().saturating_sub(before);
     hash.save().await?;
     Ok(Some(added))
@@ -91,7 +93,7 @@ pub(crate) async fn hdel(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply
     Ok(Reply::count(removed.iter().flatten().count()))
 }
 
-/// Removes fields, and returns their values. What is named twice is gone the second time.
+/// Removes fields and returns their values. A repeated field has a value only at its first occurrence.
 async fn take(store: &Store<'_>, key: &Bytes, fields: &[Bytes]) -> Result<Vec<Option<Bytes>>, CommandError> {
     let names = keys_of(fields);
     let mut hash = Hash::open_for(store, key, &names).await?;
@@ -113,7 +115,7 @@ pub(crate) async fn hgetdel(store: &Store<'_>, arguments: &[Bytes]) -> Result<Re
     Ok(Reply::Array(taken.into_iter().map(|value| value.map_or(Reply::Null, Reply::Bulk)).collect()))
 }
 
-/// Values of fields.
+/// Returns the values of several fields.
 pub(super) async fn values(
     store: &Store<'_>,
     key: &Bytes,
@@ -123,7 +125,7 @@ pub(super) async fn values(
     Hash::of(store, key, found).await?.values(&keys_of(fields)).await
 }
 
-/// The value of the field that the third argument names.
+/// Returns the value of the field in the third argument.
 async fn value(store: &Store<'_>, arguments: &[Bytes]) -> Result<Option<Bytes>, CommandError> {
     let found = store.read(&arguments[1]).await?;
     Ok(values(store, &arguments[1], &found, &arguments[2..3]).await?.pop().flatten())
@@ -151,18 +153,18 @@ pub(crate) async fn hmget(store: &Store<'_>, arguments: &[Bytes]) -> Result<Repl
     Ok(Reply::Array(values.into_iter().map(|value| value.map_or(Reply::Null, Reply::Bulk)).collect()))
 }
 
-/// All fields of a hash.
+/// Returns all fields of a hash.
 async fn fields(store: &Store<'_>, key: &Bytes) -> Result<Vec<Field>, CommandError> {
     let mut hash = Hash::open(store, key).await?;
     let mut fields: Vec<Field> = hash.entries().await?.into_iter().map(field).collect();
-    // Those of a small hash in an order that people can follow.
+    // Sort a small hash by field name, for readability.
     if hash.is_small() {
         fields.sort_unstable();
     }
     Ok(fields)
 }
 
-/// The same with when they expire.
+/// Returns all fields of a hash with their expiry times.
 pub(crate) async fn with_expiries(
     store: &Store<'_>,
     key: &Bytes,
@@ -180,7 +182,7 @@ pub(crate) async fn with_expiries(
     Ok(fields)
 }
 
-/// Makes a key hold a hash, whatever it held. Of several values of a field the last counts.
+/// Overwrites a key with a hash. If a field is repeated, the last value wins.
 pub(super) async fn write(store: &Store<'_>, key: &Bytes, fields: Vec<rdb::Field>) -> Result<(), CommandError> {
     let entry =
         |rdb::Field { name, value, expires_at_ms }| (Entry { key: hash_prefixed(&name), value }, expires_at_ms);
@@ -220,7 +222,7 @@ pub(crate) async fn hscan(store: &Store<'_>, arguments: &[Bytes]) -> Result<Repl
     Ok(scan.page(next, items))
 }
 
-/// `HRANDFIELD key [count [WITHVALUES]]`: a negative count draws with repetition.
+/// `HRANDFIELD key [count [WITHVALUES]]`: a negative count samples with replacement.
 pub(crate) async fn hrandfield(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let (count, with_values) = match &arguments[2..] {
         [] => (None, false),
@@ -240,7 +242,7 @@ pub(crate) async fn hrandfield(store: &Store<'_>, arguments: &[Bytes]) -> Result
     })
 }
 
-/// Has a field hold what is computed from the value that it has. When it expires stays as it is.
+/// Sets a field to a value computed from its current one, and preserves its expiry time.
 pub(super) async fn update(
     store: &Store<'_>,
     key: &Bytes,

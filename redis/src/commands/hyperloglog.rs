@@ -1,8 +1,9 @@
-//! PFADD, PFCOUNT, PFMERGE: how many different things were added, without keeping them.
+//! PFADD, PFCOUNT, PFMERGE: estimate the number of distinct elements without storing them.
 //!
-//! After Flajolet, Fusy, Gandouet and Meunier, "`HyperLogLog`" (2007), with the estimator of Ertl, "New cardinality
-//! estimation algorithms for `HyperLogLog` sketches" (2017). Hash and registers are those of Redis, so the numbers are, too.
-//! What a key holds is a string of our own. That of a Redis is read as well, as when a client copies it with GET and SET.
+//! Based on Flajolet, Fusy, Gandouet and Meunier, "`HyperLogLog`" (2007), with the estimator of Ertl, "New cardinality estimation
+//! algorithms for `HyperLogLog` sketches" (2017). The hash function and registers match Redis's, so the estimates do too. The
+//! stored string has a format specific to Annulus. Redis's format is also accepted, in case a client copies a value with GET and
+//! SET.
 
 use super::numbers::replace;
 use super::store::Store;
@@ -11,16 +12,16 @@ use crate::protocol::reply::Reply;
 use crate::rdb::hyperloglog::{self, REGISTERS};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-/// Registers, as a power of two.
+/// The base-2 logarithm of the number of registers.
 const REGISTER_BITS: u32 = REGISTERS.ilog2();
-/// Bits of a hash that are not the number of its register.
+/// Number of hash bits that remain after the register index.
 const HASH_BITS: usize = 64 - REGISTER_BITS as usize;
-/// Highest register: a hash whose bits are all zero, but for the number of its register.
+/// Maximum value of a register, reached when all hash bits except the register index are zero.
 const REGISTER_MAX: u8 = HASH_BITS as u8 + 1;
-/// What a value begins with. Behind it are its registers: the place and the value of each that is not zero.
+/// The prefix of the sparse format. It is followed by the index and value of each non-zero register.
 const MARK: &[u8] = b"HYLL\x01";
 const ENTRY_BYTES: usize = 3;
-/// What a value begins with that has all registers, one byte each.
+/// The prefix of the dense format. It is followed by all registers, one byte each.
 const MARK_DENSE: &[u8] = b"HYLL\x02";
 
 struct Registers(Vec<u8>);
@@ -64,12 +65,12 @@ impl Registers {
         value.freeze()
     }
 
-    /// Whether it changed anything.
+    /// Adds an element. Returns whether a register changed.
     fn add(&mut self, element: &[u8]) -> bool {
         let hash = murmur(element);
         #[allow(clippy::cast_possible_truncation, reason = "the mask leaves 14 bits")]
         let register = &mut self.0[(hash as usize) & (REGISTERS - 1)];
-        // A one behind the last bit ends the run of zeros.
+        // A sentinel bit above the hash bits terminates the run of zeros.
         let run = ((hash >> REGISTER_BITS) | (1 << HASH_BITS)).trailing_zeros() + 1;
         let run = u8::try_from(run).unwrap_or(u8::MAX);
         let changes = run > *register;
@@ -148,13 +149,14 @@ fn murmur(bytes: &[u8]) -> u64 {
     hash ^ (hash >> 47)
 }
 
-/// A string as it is stored here. One that is a `HyperLogLog` of a Redis gets the format that nodes of every release read.
+/// Converts a string in Redis's `HyperLogLog` format to the Annulus format, which nodes of every release can read. Returns other
+/// strings unchanged.
 pub(crate) fn of_redis(string: Bytes) -> Bytes {
     let registers = if hyperloglog::is_one(&string) { hyperloglog::registers(&string) } else { None };
     registers.map_or(string, |registers| Registers(registers).encode())
 }
 
-/// A string as a Redis has it: the way back.
+/// Converts a string in the Annulus `HyperLogLog` format to Redis's format. Returns other strings unchanged.
 pub(crate) fn for_redis(string: &Bytes) -> Bytes {
     let registers = if hyperloglog::is_one(string) { None } else { Registers::decode_own(string) };
     registers.map_or_else(|| string.clone(), |registers| hyperloglog::written(&registers.0))
@@ -175,7 +177,7 @@ pub(crate) async fn pfadd(store: &Store<'_>, arguments: &[Bytes]) -> Result<Repl
     Ok(Reply::Integer(i64::from(changed)))
 }
 
-/// `PFCOUNT key [key …]`: of several keys, what was added to any.
+/// `PFCOUNT key [key …]`: for several keys, estimates the cardinality of their union.
 pub(crate) async fn pfcount(store: &Store<'_>, keys: &[Bytes]) -> Result<Reply, CommandError> {
     let mut all = Registers::decode(None)?;
     for key in keys {
@@ -199,7 +201,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_counts_to_within_a_few_percent_and_comes_back() {
+    fn estimate_is_within_three_percent_and_encodings_round_trip() {
         let mut registers = Registers::decode(None).unwrap();
         assert_eq!(registers.count(), 0);
         let mut added = 0u32;

@@ -12,9 +12,9 @@ use crate::protocol::reply::Reply;
 use bytes::Bytes;
 use std::collections::HashSet;
 
-/// `DEL key [key …]`: each deleted for itself. When one fails, others may have been deleted.
+/// `DEL key [key …]`: deletes each key independently. If one deletion fails, others may have succeeded.
 ///
-/// A tombstone is written even for a key that is not there: a replica that cannot be reached now may have it.
+/// A tombstone is written even if the key is not found, because an unreachable replica may have it.
 pub(crate) async fn delete(store: &Store<'_>, keys: &[Bytes]) -> Result<Reply, CommandError> {
     if let [key] = keys {
         return Ok(Reply::Integer(i64::from(store.delete(key.clone()).await?.existed)));
@@ -23,7 +23,7 @@ pub(crate) async fn delete(store: &Store<'_>, keys: &[Bytes]) -> Result<Reply, C
     outcome.map(|()| Reply::count(deleted.len()))
 }
 
-/// The same. Returns those that were there, and the first error.
+/// Deletes each key independently. Returns the keys that existed, and the first error.
 pub(crate) async fn delete_each(store: &Store<'_>, keys: &[Bytes]) -> (HashSet<Bytes>, Result<(), CommandError>) {
     let keys: Vec<Bytes> = keys.iter().cloned().collect::<HashSet<_>>().into_iter().collect();
     let results = store.overwrite_all(keys.clone().into_iter().map(|key| (key, None)), None).await;
@@ -53,7 +53,7 @@ pub(crate) async fn kind(store: &Store<'_>, key: &Bytes) -> Result<Reply, Comman
     Ok(Reply::Status(store.read(key).await?.visible().map_or("none", |visible| kind_name(visible.kind))))
 }
 
-/// `DBSIZE`: counts of database 0 are kept, others are counted by a walk.
+/// `DBSIZE`: nodes maintain key counts for database 0. Other databases are counted by a scan.
 pub(crate) async fn dbsize(store: &Store<'_>) -> Result<Reply, CommandError> {
     if store.scope.database != Database::default() {
         return Ok(Reply::count(scan::count(store).await?));
@@ -61,7 +61,8 @@ pub(crate) async fn dbsize(store: &Store<'_>) -> Result<Reply, CommandError> {
     Ok(Reply::number(store.key_count().await?))
 }
 
-/// `MEMORY USAGE key [SAMPLES count]`: bytes of the key and its object at one replica, and about those of its other pages.
+/// `MEMORY USAGE key [SAMPLES count]`: the size in bytes of the key and its object on one replica, plus an estimate for its other
+/// pages.
 pub(crate) async fn memory(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     if arguments[1].eq_ignore_ascii_case(b"help") {
         return help::or_unknown("MEMORY", arguments);

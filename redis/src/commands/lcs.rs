@@ -1,4 +1,4 @@
-//! LCS: the longest sequence of bytes that two strings have in common.
+//! LCS: the longest common subsequence of two strings.
 
 use super::store::Store;
 use crate::protocol::error::CommandError;
@@ -6,7 +6,7 @@ use crate::protocol::parse::integer;
 use crate::protocol::reply::Reply;
 use bytes::Bytes;
 
-/// Most pairs of bytes that are compared: they take four bytes each.
+/// Maximum number of byte pairs to compare. Each pair needs four bytes of memory.
 const PAIRS_MAX: usize = 4 << 20;
 const TOO_LONG: CommandError = CommandError::Fixed(
     "ERR the strings are too long to be compared: the product of their lengths is limited to 4194304",
@@ -29,7 +29,7 @@ struct Run {
     length: usize,
 }
 
-/// `LCS key1 key2 [LEN] [IDX] [MINMATCHLEN length] [WITHMATCHLEN]`, each key read for itself.
+/// `LCS key1 key2 [LEN] [IDX] [MINMATCHLEN length] [WITHMATCHLEN]`. The two keys are read independently.
 pub(crate) async fn lcs(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let (first, second) = futures::try_join!(store.read(&arguments[1]), store.read(&arguments[2]))?;
     let first = first.string().map_err(|_| NO_STRING)?.unwrap_or_default();
@@ -91,7 +91,7 @@ fn parse(mut words: &[Bytes]) -> Result<Options, CommandError> {
     Ok(options)
 }
 
-/// Lengths of what the beginnings of two strings have in common.
+/// The dynamic programming table: the LCS length for each pair of prefixes of the two strings.
 struct Table {
     width: usize,
     lengths: Vec<u32>,
@@ -117,7 +117,7 @@ impl Table {
         self.lengths[row * self.width + column]
     }
 
-    /// The runs from the last to the first, by the way back that Redis takes where there are several.
+    /// Returns the matching runs from last to first. Backtracking breaks ties as Redis does.
     fn runs(&self, first: &[u8], second: &[u8]) -> Vec<Run> {
         let (mut row, mut column) = (first.len(), second.len());
         let mut runs: Vec<Run> = Vec::new();

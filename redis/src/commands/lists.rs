@@ -15,9 +15,9 @@ const NOT_POSITIVE: CommandError = CommandError::Fixed("ERR value is out of rang
 /// An end of a list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum End {
-    /// The first element.
+    /// The head of the list.
     Left,
-    /// The last one.
+    /// The tail of the list.
     Right,
 }
 
@@ -39,24 +39,24 @@ async fn open<'a>(store: &'a Store<'a>, key: &'a Bytes) -> Result<Collection<'a>
     Collection::open(store, key, Kind::List).await
 }
 
-/// All elements of a list.
+/// Returns all elements of a list.
 pub(crate) async fn elements(store: &Store<'_>, key: &Bytes, found: &Found) -> Result<Vec<Bytes>, CommandError> {
     let entries = Collection::of(store, key, Kind::List, found)?.entries(0, 0..u64::MAX).await?;
     Ok(entries.into_iter().map(|entry| entry.value).collect())
 }
 
-/// Makes a key hold a list, whatever it held. An empty one deletes it.
+/// Overwrites a key with a list, or deletes the key if the list is empty.
 pub(crate) async fn write(store: &Store<'_>, key: &Bytes, elements: &[Bytes]) -> Result<(), CommandError> {
     Collection::filled(store, key, Kind::List, vec![elements.iter().map(entry).collect()]).save().await
 }
 
-/// Place of an index, which counts from the end if it is negative.
+/// Resolves an index, which counts from the end if it is negative. Returns `None` if it is out of range.
 fn position_of(index: i64, length: u64) -> Option<u64> {
     let place = if index < 0 { length.checked_sub(index.unsigned_abs()) } else { Some(index.unsigned_abs()) };
     place.filter(|&place| place < length)
 }
 
-/// The places of a range whose ends count from the end if they are negative.
+/// Converts inclusive indexes to a half-open range. Negative indexes count from the end.
 pub(crate) fn range(start: i64, end: i64, length: u64) -> Range<u64> {
     let length = i64::try_from(length).unwrap_or(i64::MAX);
     let from_end = |index: i64| if index < 0 { index.saturating_add(length) } else { index };
@@ -64,7 +64,7 @@ pub(crate) fn range(start: i64, end: i64, length: u64) -> Range<u64> {
     if start < end { start.unsigned_abs()..end.unsigned_abs() } else { 0..0 }
 }
 
-/// `LPUSH key element [element …]`, and `LPUSHX`, which wants a list to be there.
+/// `LPUSH key element [element …]`, and `LPUSHX`, which requires the list to exist.
 pub(crate) async fn push(
     store: &Store<'_>,
     arguments: &[Bytes],
@@ -88,7 +88,7 @@ async fn put(list: &mut Collection<'_>, end: End, element: &Bytes) -> Result<(),
     list.with(0, |list| list.insert(place, &entry)).await
 }
 
-/// Takes elements from an end, as many as there are of so many.
+/// Pops up to `count` elements from one end.
 async fn take(list: &mut Collection<'_>, end: End, count: usize) -> Result<Vec<Bytes>, CommandError> {
     let length = list.len();
     let count = length.min(count as u64);
@@ -160,7 +160,7 @@ pub(crate) async fn lset(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply
     Ok(Reply::OK)
 }
 
-/// `LREM key count element`: a negative count removes from the end, 0 all.
+/// `LREM key count element`: a negative count removes from the tail, and 0 removes all occurrences.
 pub(crate) async fn lrem(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let count = integer(&arguments[2]).ok_or(CommandError::NotInteger)?;
     let most = if count == 0 { usize::MAX } else { usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX) };
@@ -174,7 +174,7 @@ pub(crate) async fn lrem(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply
     if places.is_empty() {
         return Ok(Reply::Integer(0));
     }
-    // The last first, so that the others stay where they are.
+    // Remove from last to first, so that the remaining indexes stay valid.
     places.sort_unstable();
     for &place in places.iter().rev() {
         list.with(0, |list| list.remove(place..place + 1)).await?;
@@ -299,7 +299,7 @@ pub(crate) async fn lmove(
     Ok(Reply::Bulk(element))
 }
 
-/// What LMPOP and ZMPOP take: `numkeys key [key …] END [COUNT count]`.
+/// The parsed arguments of LMPOP and ZMPOP: `numkeys key [key …] END [COUNT count]`.
 pub(crate) struct Take<'a, T> {
     pub(crate) keys: &'a [Bytes],
     pub(crate) from: T,
@@ -338,7 +338,7 @@ pub(crate) async fn lmpop(store: &Store<'_>, arguments: &[Bytes]) -> Result<Repl
     })
 }
 
-/// `BLPOP key [key …] timeout`, `BRPOP`, without waiting.
+/// `BLPOP key [key …] timeout`, `BRPOP`: one attempt, without blocking.
 pub(crate) async fn bpop(store: &Store<'_>, arguments: &[Bytes], end: End) -> Result<Reply, CommandError> {
     Ok(match take_first(store, &arguments[1..arguments.len() - 1], end, 1).await? {
         Some((key, taken)) => Reply::Array(std::iter::once(key.clone()).chain(taken).map(Reply::Bulk).collect()),
@@ -346,7 +346,7 @@ pub(crate) async fn bpop(store: &Store<'_>, arguments: &[Bytes], end: End) -> Re
     })
 }
 
-/// Takes elements from the first list that there is.
+/// Pops elements from the first of the lists that exists.
 async fn take_first<'a>(
     store: &Store<'_>,
     keys: &'a [Bytes],

@@ -1,4 +1,4 @@
-//! Commands that need the store: a file for each family.
+//! Handlers of the commands that need the store, with one file for each family of commands.
 
 pub use awaited::available_items;
 

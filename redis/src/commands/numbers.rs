@@ -1,4 +1,4 @@
-//! INCR and its forms.
+//! INCR and its variants.
 
 use super::hashes;
 use super::sorted_sets::nearest;
@@ -9,7 +9,7 @@ use crate::protocol::reply::Reply;
 use bytes::Bytes;
 use dynamo::object::{Change, Condition, Expiry, Refusal};
 
-/// Digits behind the point, as in Redis.
+/// Number of decimal places, as in Redis.
 const FRACTION_DIGITS: u32 = 17;
 
 /// `INCR key`, `DECR key`
@@ -38,7 +38,7 @@ pub(crate) async fn incrbyfloat(store: &Store<'_>, arguments: &[Bytes]) -> Resul
     Ok(Reply::Bulk(sum))
 }
 
-/// Writes a string that expires when the one before it would have.
+/// Overwrites a string and preserves its expiry time.
 pub(crate) async fn replace(store: &Store<'_>, key: &Bytes, after: Bytes) -> Result<(), CommandError> {
     let only = Condition::Always;
     let change = Change::Replace { bytes: Some(after), expiry: Expiry::Keep, only, read: false };
@@ -50,7 +50,7 @@ pub(crate) async fn hincrby(store: &Store<'_>, arguments: &[Bytes]) -> Result<Re
     let (key, field) = (&arguments[1], &arguments[2]);
     let by = integer(&arguments[3]).ok_or(CommandError::NotInteger)?;
     if !store.has_trees() && store.read(key).await?.visible().is_none_or(|hash| hash.tree().is_none()) {
-        // What a node of level 1 adds at the same time stays.
+        // Use a mergeable increment, so that a concurrent increment by a level 1 node is not lost.
         return Ok(Reply::Integer(store.number(key, Change::IncrementField { field: field.clone(), by }).await?));
     }
     let mut after = 0;
@@ -78,8 +78,8 @@ pub(crate) async fn hincrbyfloat(store: &Store<'_>, arguments: &[Bytes]) -> Resu
 
 const NOT_FLOAT: &str = "ERR value is not a valid float";
 
-/// The sum as Redis writes it. Redis adds in extended precision and writes 17 digits behind the point; adding in
-/// decimals of as many digits comes to the same.
+/// Returns the sum, formatted as in Redis. Redis adds in extended precision and prints 17 decimal places. Fixed-point addition
+/// with 17 decimal places gives the same result.
 fn add(before: &[u8], by: &[u8], not_float: &'static str) -> Result<Bytes, CommandError> {
     let exact = decimals(before).zip(decimals(by)).and_then(|(before, by)| before.checked_add(by));
     if let Some(sum) = exact {
@@ -95,7 +95,7 @@ fn add(before: &[u8], by: &[u8], not_float: &'static str) -> Result<Bytes, Comma
     Ok(Bytes::from(trimmed(&text).to_owned()))
 }
 
-/// A plain decimal number in units of its smallest digit.
+/// Parses a decimal number as a fixed-point integer with `FRACTION_DIGITS` decimal places.
 fn decimals(text: &[u8]) -> Option<i128> {
     let text = std::str::from_utf8(text).ok()?;
     let (text, exponent) = match text.split_once(['e', 'E']) {
@@ -140,7 +140,7 @@ mod tests {
     use super::add;
 
     #[test]
-    fn sums_as_redis_writes_them() {
+    fn float_sums_are_formatted_as_in_redis() {
         for (before, by, sum) in [
             ("10.50", "0.1", "10.6"),
             ("0.1", "0.2", "0.3"),

@@ -1,4 +1,4 @@
-//! OBJECT: how Redis would keep a key.
+//! OBJECT: reports the encoding that Redis would use for a key.
 
 use super::collection::Collection;
 use super::scores;
@@ -11,15 +11,15 @@ use crate::protocol::reply::Reply;
 use bytes::Bytes;
 use dynamo::object::Kind;
 
-/// Most integers that Redis keeps as a sorted array.
+/// Maximum number of members in a Redis intset.
 const INTSET_MEMBERS_MAX: u64 = 512;
-/// Most members or fields that Redis keeps one behind the other, and the longest of them in bytes.
+/// Maximum number of members or fields in a Redis listpack, and the maximum length of each in bytes.
 const LISTPACK_MEMBERS_MAX: u64 = 128;
 const LISTPACK_FIELDS_MAX: u64 = 512;
 const LISTPACK_BYTES_MAX: usize = 64;
-/// Longest list that Redis keeps in one piece, in bytes.
+/// Maximum size in bytes of a list that Redis stores as a single listpack.
 const LISTPACK_LIST_BYTES_MAX: usize = 8 << 10;
-/// Longest string that Redis keeps in one piece with its header, in bytes.
+/// Maximum length in bytes of a string that Redis embeds in its object header.
 const EMBEDDED_BYTES_MAX: usize = 44;
 
 /// `OBJECT ENCODING | REFCOUNT | FREQ key`
@@ -52,7 +52,7 @@ pub(crate) async fn object(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
     }
 }
 
-/// What Redis would choose by default.
+/// Returns the encoding that Redis would choose for a string by default.
 fn of_string(string: &Bytes) -> &'static str {
     match string.len() {
         _ if integer(string).is_some() => "int",

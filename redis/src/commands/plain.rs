@@ -1,4 +1,4 @@
-//! Commands that need nothing but the clock: PING and TIME.
+//! PING and TIME, which do not access the store.
 
 use crate::protocol::error::CommandError;
 use crate::protocol::reply::Reply;

@@ -1,4 +1,4 @@
-//! PUBLISH, SPUBLISH, PUBSUB, and which events of keys are told.
+//! PUBLISH, SPUBLISH, PUBSUB, and the `notify-keyspace-events` setting.
 
 use super::store::{Store, read_strictly};
 use crate::broker::events::Classes;
@@ -11,7 +11,7 @@ use crate::protocol::reply::Reply;
 use crate::store::{KeyValue, RequestError};
 use bytes::Bytes;
 
-/// The key of the scripts' database that says which events of keys are told.
+/// The key in the internal scripts database that stores which classes of keyspace events are published.
 const CLASSES: &str = "notify-keyspace-events";
 
 /// `PUBLISH channel message`, `SPUBLISH channel message`
@@ -20,8 +20,10 @@ pub(crate) async fn publish(store: &dyn KeyValue, id: Id, arguments: &[Bytes]) -
     Reply::number(store.publish(Message { channel, payload, sharded: id == Id::Spublish }).await)
 }
 
-/// `PUBSUB CHANNELS [pattern] | NUMSUB [channel …] | NUMPAT | SHARDCHANNELS [pattern] | SHARDNUMSUB [channel …]`: of all
-/// nodes together, but for clients that add up what each node says. Channels that the user may not access are left out.
+/// `PUBSUB CHANNELS [pattern] | NUMSUB [channel …] | NUMPAT | SHARDCHANNELS [pattern] | SHARDNUMSUB [channel …]`.
+///
+/// Reports on the whole cluster, except to clients that query every node and sum the results. Omits channels that the user may
+/// not access.
 pub(crate) async fn answer(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let subcommand = arguments[1].to_ascii_lowercase();
     let everything = Bytes::from_static(b"*");
@@ -54,10 +56,10 @@ pub(crate) async fn answer(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
     }
 }
 
-/// Which events of keys are told at all nodes, and the timestamp of that setting.
+/// Returns the classes of keyspace events that are enabled cluster-wide, and the timestamp of that setting.
 ///
 /// # Errors
-/// Too few nodes answer.
+/// Fails if too few replicas respond.
 pub async fn stored_classes(store: &dyn KeyValue) -> Result<(Classes, u64), RequestError> {
     let object = read_strictly(store, &Database::OF_SCRIPTS.stored(&CLASSES.into())).await?;
     let letters = object.visible(0).map(|visible| visible.string()).unwrap_or_default();
@@ -65,7 +67,7 @@ pub async fn stored_classes(store: &dyn KeyValue) -> Result<(Classes, u64), Requ
     Ok((Classes::parse(&letters).unwrap_or_default(), set_at))
 }
 
-/// Stores which events are to be told.
+/// Stores which classes of keyspace events are enabled.
 pub(crate) async fn set_classes(store: &dyn KeyValue, classes: Classes) -> Result<(), RequestError> {
     let store = Store::of(store, Database::OF_SCRIPTS);
     store.overwrite(CLASSES.into(), classes.to_string().into(), None).await.map(drop)

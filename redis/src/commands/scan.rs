@@ -1,9 +1,9 @@
-//! SCAN, KEYS and RANDOMKEY: walks along the ring.
+//! SCAN, KEYS and RANDOMKEY, which walk the ring in token order.
 //!
-//! A cursor is a place on the ring: the number of the block of 2^11 tokens to go on with. It says all there is to say,
-//! so any node can go on with it, at any time, whatever became of the partitions since; and it is below 2^53, so
-//! clients that read numbers as floating point keep it whole. A page ends only between blocks. Every key that is there
-//! during the whole walk is returned at least once, if the user may read it.
+//! A cursor is a position on the ring: the number of the block of 2^11 tokens at which to resume. It contains the scan's entire
+//! state, so any node can resume the scan at any time, even after partitions have moved. It is below 2^53, so clients that parse
+//! numbers as floating point preserve it exactly. A page always ends on a block boundary. Every key that exists throughout the
+//! scan is returned at least once, if the user may read it.
 
 use super::store::{OPERATIONS_MAX, Store, kind_name};
 use crate::database::Database;
@@ -19,23 +19,24 @@ use dynamo::ring::RingView;
 use dynamo::token::{Token, first_token, slots};
 use futures::stream::{self, StreamExt, TryStreamExt};
 
-/// Tokens of a block, as a power of two. No partition is smaller: 2^50 tokens make a hash slot.
+/// The base-2 logarithm of the number of tokens in a block. A block never spans partitions: even a hash slot has 2^50 tokens.
 const BLOCK_BITS: u32 = 11;
-/// Hash slots, as a power of two.
+/// The base-2 logarithm of the number of hash slots.
 const SLOT_BITS: u32 = 14;
-/// First number that is no block.
+/// The number of blocks, and so the exclusive upper bound of cursors.
 const BLOCK_END: u64 = 1 << (64 - BLOCK_BITS);
-/// Keys that SCAN looks for without COUNT, as in Redis.
+/// The default COUNT of SCAN, as in Redis.
 const COUNT_DEFAULT: usize = 10;
-/// Most keys that one SCAN looks for.
+/// The maximum COUNT of SCAN.
 pub(crate) const COUNT_MAX: usize = 10_000;
-/// Most keys that one SCAN looks at before it returns fewer than it was asked for, since most are deleted or do not match.
+/// After examining this many keys, SCAN returns even if it has fewer results than COUNT, as when most keys are deleted or do not
+/// match.
 const LOOKED_AT_MAX: usize = 1000;
-/// Most partitions that one SCAN looks into: those of a nearly empty cluster.
+/// Maximum number of partitions that one SCAN visits. Only a nearly empty cluster reaches this limit.
 const PARTITIONS_MAX: u32 = 512;
-/// Most partitions looked into at once.
+/// Maximum number of partitions to scan concurrently.
 const PARTITIONS_AT_ONCE_MAX: u32 = 32;
-/// About as much is looked at once, in bytes.
+/// Target size in bytes of the data that is scanned concurrently.
 const AT_ONCE_BYTES: usize = 4 << 20;
 
 /// `SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]`
@@ -50,12 +51,12 @@ pub(crate) fn parse_cursor(argument: &[u8]) -> Result<u64, CommandError> {
     cursor.filter(|&cursor| cursor < BLOCK_END).ok_or(CommandError::Cursor)
 }
 
-/// The reply to a SCAN.
+/// Builds the reply to a SCAN.
 pub(crate) fn reply(keys: Vec<Bytes>, next: u64) -> Reply {
     Reply::Array(vec![Reply::Text(next.to_string()), Reply::Array(keys.into_iter().map(Reply::Bulk).collect())])
 }
 
-/// The keys of one SCAN, and the next cursor.
+/// Returns the keys for one SCAN call, and the next cursor.
 pub(crate) async fn scan_page(
     store: &Store<'_>,
     cursor: u64,
@@ -69,14 +70,14 @@ pub(crate) async fn scan_page(
         let here = page.live_keys(store.user, options.pattern, options.kind);
         looked_at += page.items.len();
         next = page.next;
-        // Few, and not for want of keys: as many partitions were looked into as may be.
+        // A short page means that the walk reached its partition limit, or the end of the ring.
         let sparse = page.items.len() < count;
         let found_none = here.is_empty();
         found.extend(here);
         if found.len() >= options.count || looked_at >= LOOKED_AT_MAX || sparse {
             break;
         }
-        // Deleted keys and those that do not match do not count. Where there is nothing else, more is looked at in one go.
+        // Deleted and non-matching keys do not count towards COUNT. If a page had only such keys, enlarge the next one.
         count = if found_none { (count * 4).min(LOOKED_AT_MAX) } else { options.count - found.len() };
     }
     Ok((found, next.unwrap_or(0)))
@@ -87,7 +88,7 @@ pub(crate) async fn keys(store: &Store<'_>, pattern: &Bytes) -> Result<Reply, Co
     Ok(Reply::Array(matching(store, pattern, 0).await?.into_iter().map(Reply::Bulk).collect()))
 }
 
-/// All keys from a cursor on that match a pattern, refused when there are more than a connection may hold.
+/// Returns all keys that match a pattern, starting at `cursor`. Fails if they exceed the maximum reply size.
 pub(crate) async fn matching(store: &Store<'_>, pattern: &Bytes, cursor: u64) -> Result<Vec<Bytes>, CommandError> {
     let (view, database) = (store.ring().ok_or(RequestError::NoRing)?, Some(store.scope.database));
     let bytes_max = store.limits().connection_reply_bytes_max;
@@ -105,7 +106,7 @@ pub(crate) async fn matching(store: &Store<'_>, pattern: &Bytes, cursor: u64) ->
     Ok(found)
 }
 
-/// Number of keys of the database.
+/// Counts the keys of the selected database with a full scan.
 pub(crate) async fn count(store: &Store<'_>) -> Result<usize, CommandError> {
     let (view, database) = (store.ring().ok_or(RequestError::NoRing)?, Some(store.scope.database));
     let (mut found, mut block) = (0, Some(0));
@@ -117,11 +118,11 @@ pub(crate) async fn count(store: &Store<'_>) -> Result<usize, CommandError> {
     Ok(found)
 }
 
-/// `RANDOMKEY`: the first key from a random place on, so keys after a long gap are likelier.
+/// `RANDOMKEY`: returns the first key after a random position on the ring, so keys that follow a large gap are more likely.
 pub(crate) async fn random_key(store: &Store<'_>) -> Result<Reply, CommandError> {
     let (view, database) = (store.ring().ok_or(RequestError::NoRing)?, Some(store.scope.database));
     let (start, mut count) = (rand::random_range(0..BLOCK_END), 1);
-    // From there to the end, then from the beginning.
+    // Scan from that position to the end of the ring, then wrap around.
     for first in [start, 0] {
         let mut block = Some(first);
         while let Some(from) = block {
@@ -137,8 +138,8 @@ pub(crate) async fn random_key(store: &Store<'_>) -> Result<Reply, CommandError>
     Ok(Reply::Null)
 }
 
-/// `FLUSHALL [ASYNC | SYNC]`: hides all keys of one database or of all. Where nodes cannot do that, it deletes every key that one walk finds.
-/// What is written meanwhile may stay.
+/// `FLUSHALL [ASYNC | SYNC]`: hides all keys of one database, or of all databases. If the nodes cannot do that, scans the ring
+/// once and deletes each key, in which case concurrently written keys may remain.
 pub(crate) async fn flush(
     store: &Store<'_>,
     database: Option<Database>,
@@ -165,17 +166,17 @@ pub(crate) async fn flush(
     Ok(Reply::OK)
 }
 
-/// What SCAN is asked for.
+/// The parsed options of SCAN.
 pub(crate) struct ScanOptions<'a> {
-    /// Which keys.
+    /// The MATCH pattern.
     pub(crate) pattern: Option<&'a Bytes>,
     pub(crate) count: usize,
-    /// Of which type, as TYPE tells it.
+    /// The TYPE filter: a type name as returned by the TYPE command.
     pub(crate) kind: Option<&'a Bytes>,
 }
 
 impl<'a> ScanOptions<'a> {
-    /// Reads what comes behind the cursor.
+    /// Parses the arguments after the cursor.
     pub(crate) fn parse(arguments: &'a [Bytes]) -> Result<Self, CommandError> {
         let mut options = Self { pattern: None, count: COUNT_DEFAULT, kind: None };
         for pair in arguments.chunks(2) {
@@ -196,28 +197,28 @@ impl<'a> ScanOptions<'a> {
     }
 }
 
-/// A part of a walk.
+/// One page of scan results.
 pub(crate) struct Page {
     pub(crate) items: Vec<Item>,
-    /// Block to go on with; `None`: this was the end of the ring.
+    /// The block at which to resume, or `None` at the end of the ring.
     pub(crate) next: Option<u64>,
 }
 
-/// A key that a walk came by. What it holds is not kept: it can be large.
+/// A scanned key. Its value is dropped, because it can be large.
 pub(crate) struct Item {
-    /// As it is stored.
+    /// The stored key.
     pub(crate) key: Bytes,
-    /// `None`: it was deleted or has expired, or is of another database.
+    /// The data type, or `None` if the key is deleted, has expired or belongs to another database.
     kind: Option<Kind>,
 }
 
 impl Page {
-    /// Those of its keys that can be read, as they are stored.
+    /// Returns the page's live keys in their stored form.
     pub(crate) fn stored_keys(&self) -> impl Iterator<Item = &Bytes> {
         self.items.iter().filter(|item| item.kind.is_some()).map(|item| &item.key)
     }
 
-    /// Its live keys that the user may read, that match the pattern and that have the type.
+    /// Returns the page's live keys that the user may read and that match the pattern and type.
     pub(crate) fn live_keys(
         &self,
         user: Option<&User>,
@@ -236,11 +237,11 @@ impl Page {
     }
 }
 
-/// Walks from a block on until about `count` keys are found or `partitions_max` partitions looked into. Those of another
-/// database count as deleted ones; `None`: all databases are wanted, and what is on its way between two keys.
+/// Scans from `block` until it has found about `count` keys or visited `partitions_max` partitions. Keys of other databases are
+/// treated as deleted. If `database` is `None`, includes all client databases and the values in transit between two keys.
 ///
-/// Where partitions turn out nearly empty, twice as many are looked into at once the next time, and none of which the nodes know that
-/// they are empty.
+/// While partitions are nearly empty, the number scanned concurrently doubles in each round. Partitions known to be empty are
+/// skipped.
 pub(crate) async fn walk(
     store: &dyn KeyValue,
     database: Option<Database>,
@@ -285,7 +286,7 @@ pub(crate) async fn walk(
     Ok(Page { items, next: Some(block) })
 }
 
-/// The partitions that a walk looks into next, from a block on: at most `width` of those in which there may be keys.
+/// Returns the next partitions to scan, starting at `block`: at most `width` of those that may contain keys.
 fn next_partitions(view: &RingView, block: u64, width: u32, occupied: Option<&[bool]>) -> Vec<u32> {
     let may_hold = |&partition: &u32| {
         occupied.is_none_or(|occupied| occupied[slots(partition, view.count())].contains(&true))
@@ -294,16 +295,16 @@ fn next_partitions(view: &RingView, block: u64, width: u32, occupied: Option<&[b
     (first..view.count().get()).filter(may_hold).take(width as usize).collect()
 }
 
-/// What a walk found in one partition.
+/// The result of scanning one partition.
 struct Part {
     items: Vec<Item>,
-    /// Of all that was looked at.
+    /// Total size of the keys and objects that were read.
     bytes: usize,
-    /// Block to go on with; `None`: the partition is at its end.
+    /// The block at which to resume, or `None` at the end of the partition.
     next: Option<u64>,
 }
 
-/// About `count` keys of one partition from a block on.
+/// Returns about `count` keys of one partition, starting at block `from`.
 async fn part(
     store: &dyn KeyValue,
     database: Option<Database>,
@@ -316,12 +317,12 @@ async fn part(
     let mut after = (from > first_block(view, partition)).then(|| just_before(from));
     let (mut items, mut bytes) = (Vec::new(), 0);
     loop {
-        // One more than asked for: the last block of a page may go on in the next one, so it is left for that.
+        // Request one extra key: the last block of a page may continue on the next page, so it is deferred to that page.
         let page = store.scan(partition, after, count + 1).await?;
         let now_ms = store.now_ms();
         bytes += page.items.iter().map(|(key, object)| key.len() + object.encoded_len()).sum::<usize>();
         let wanted = page.items.iter().filter(|(key, _)| block_of(key) >= from);
-        // A slice of a page would keep all of it.
+        // Copy the keys, because a slice would retain the whole page.
         items.extend(wanted.map(|(key, object)| {
             let here = Database::of(key);
             let is_of_any = here.is_of_clients() || here == Database::OF_TRANSFERS;
@@ -342,7 +343,7 @@ async fn part(
     }
 }
 
-/// Number of the block that a hash slot begins with.
+/// Returns the first block of a hash slot.
 pub(crate) fn first_block_of_slot(slot: u16) -> u64 {
     u64::from(slot) << (64 - SLOT_BITS - BLOCK_BITS)
 }
@@ -351,8 +352,8 @@ fn first_block(view: &RingView, partition: u32) -> u64 {
     first_token(partition, view.count()).0 >> BLOCK_BITS
 }
 
-/// A storage key behind almost all keys of the tokens before a block: the last of these tokens and a tail of the
-/// highest bytes. What still comes after it and belongs to the block before is filtered out.
+/// Returns a storage key that sorts after almost all keys of earlier blocks: the last token before `block`, followed by 0xff
+/// bytes. The caller filters out any keys of the previous block that sort after it.
 fn just_before(block: u64) -> Bytes {
     let mut storage_key = BytesMut::with_capacity(24);
     storage_key.put_u64((block << BLOCK_BITS).saturating_sub(1));

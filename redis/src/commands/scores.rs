@@ -1,4 +1,4 @@
-//! A sorted set: its members in the order of their scores and, once there are many, once more by their names.
+//! The storage of a sorted set: its members ordered by score and, in a large set, also indexed by name.
 
 use super::collection::{Collection, keys_of};
 use super::store::{Found, Store};
@@ -8,25 +8,25 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use dynamo::object::Kind;
 use std::ops::Range;
 
-/// Most members of which the score is found by looking at all of them.
+/// Maximum number of members without an index by name. Up to this size, a score is found by linear search.
 const MEMBERS_UNNAMED_MAX: u64 = 64;
-/// The trees: by score and name, and by name.
+/// The trees of a sorted set: members by score and name, and scores by name.
 const ORDER: usize = 0;
 const NAMES: usize = 1;
 
 /// Members with their scores.
 pub(crate) type Members = Vec<(Bytes, f64)>;
 
-/// What sorted sets keep besides their trees, once no score in them is NaN. Earlier releases could store that, as the product of
-/// an infinite score and a weight of 0. It is read as 0.
+/// The metadata that marks a sorted set as free of NaN scores. Earlier releases could store NaN, as the product of an infinite
+/// score and a weight of 0. Such a score is read as 0.
 const NO_NAN: &[u8] = b"1";
 
-/// The score itself; for what is no number, 0, as in Redis.
+/// Maps NaN to 0, as Redis does.
 pub(super) fn or_zero(score: f64) -> f64 {
     if score.is_nan() { 0.0 } else { score }
 }
 
-/// A number whose order is that of scores. Minus zero is zero.
+/// Maps a score to an integer with the same sort order. Negative zero is treated as zero.
 fn ordered(score: f64) -> u64 {
     let bits = (or_zero(score) + 0.0).to_bits();
     if bits >> 63 == 0 { bits | 1 << 63 } else { !bits }
@@ -51,14 +51,14 @@ fn by_name(member: &[u8], score: f64) -> Entry {
     Entry { key: hash_prefixed(member), value: Bytes::copy_from_slice(&ordered(score).to_be_bytes()) }
 }
 
-/// The member of an entry of the first tree, and its score.
+/// Decodes the member and score from an entry of the first tree.
 pub(super) fn member(entry: &Entry) -> (Bytes, f64) {
     let mut key = entry.key.clone();
     let score = key.try_get_u64().unwrap_or_default();
     (key, score_of(score))
 }
 
-/// The entries of each tree for members, of which the last of the same name counts.
+/// Builds the entries of each tree. If a member is repeated, the last score wins.
 pub(super) fn trees(members: Members) -> Vec<Vec<Entry>> {
     let mut names: Vec<(Entry, (Bytes, f64))> =
         members.into_iter().rev().map(|(member, score)| (by_name(&member, score), (member, score))).collect();
@@ -71,11 +71,11 @@ pub(super) fn trees(members: Members) -> Vec<Vec<Entry>> {
     std::iter::once(order).chain(names).collect()
 }
 
-/// A sorted set that a command works on.
+/// A sorted set opened by a command.
 pub(crate) struct SortedSet<'a>(Collection<'a>);
 
 impl<'a> SortedSet<'a> {
-    /// The sorted set of a key; an empty one if there is none.
+    /// Opens the sorted set at a key, or an empty one if the key does not exist.
     pub(crate) async fn open(store: &'a Store<'a>, key: &'a Bytes) -> Result<Self, CommandError> {
         let mut set = Self(Collection::open(store, key, Kind::SortedSet).await?);
         if set.0.rest() != NO_NAN {
@@ -84,19 +84,19 @@ impl<'a> SortedSet<'a> {
         Ok(set)
     }
 
-    /// The same of a key that was read.
+    /// Opens the sorted set at a key that has already been read.
     pub(crate) fn of(store: &'a Store<'a>, key: &'a Bytes, found: &Found) -> Result<Self, CommandError> {
         Ok(Self(Collection::of(store, key, Kind::SortedSet, found)?))
     }
 
-    /// One with these members, to take the place of whatever the key holds.
+    /// Creates a sorted set with these members. Saving it replaces the key's current value.
     pub(crate) fn filled(store: &'a Store<'a>, key: &'a Bytes, members: Members) -> Self {
         let mut set = Collection::filled(store, key, Kind::SortedSet, trees(members));
         set.set_rest(Bytes::from_static(NO_NAN));
         Self(set)
     }
 
-    /// Gives members whose score is NaN the score 0. They are before or behind all others.
+    /// Replaces NaN scores with 0. They sort before or after all other scores.
     async fn replace_nan(&mut self) -> Result<(), CommandError> {
         let lowest = place_key(ordered(f64::NEG_INFINITY), b"");
         let behind = place_key(ordered(f64::INFINITY) + 1, b"");
@@ -125,7 +125,7 @@ impl<'a> SortedSet<'a> {
         self.0.trees().len() > NAMES
     }
 
-    /// The scores of members.
+    /// Returns the scores of several members.
     pub(crate) async fn scores(&mut self, members: &[Bytes]) -> Result<Vec<Option<f64>>, CommandError> {
         if !self.is_named() {
             let all: Members = self.slice(0..u64::MAX).await?;
@@ -137,12 +137,12 @@ impl<'a> SortedSet<'a> {
         Ok(entries.into_iter().map(|entry| entry.and_then(score)).collect())
     }
 
-    /// The score of a member.
+    /// Returns the score of a member.
     pub(crate) async fn score(&mut self, member: &Bytes) -> Result<Option<f64>, CommandError> {
         Ok(self.scores(std::slice::from_ref(member)).await?.pop().flatten())
     }
 
-    /// Reads all at once what is needed to give these members these scores.
+    /// Prefetches the pages needed to set these scores.
     pub(crate) async fn load(&mut self, members: &[(Bytes, f64)]) -> Result<(), CommandError> {
         let names: Vec<Bytes> = members.iter().map(|(member, _)| member.clone()).collect();
         let before = self.scores(&names).await?;
@@ -152,7 +152,7 @@ impl<'a> SortedSet<'a> {
         self.0.load_keys(ORDER, &keys).await
     }
 
-    /// Gives a member a score, instead of the one `before`.
+    /// Sets the score of a member. `before` must be its current score.
     pub(crate) async fn insert(
         &mut self,
         member: &Bytes,
@@ -179,7 +179,7 @@ impl<'a> SortedSet<'a> {
         Ok(())
     }
 
-    /// Removes members, and tells how many were there.
+    /// Removes members, and returns how many existed.
     pub(crate) async fn remove(&mut self, members: &[Bytes]) -> Result<u64, CommandError> {
         let before = self.len();
         let scores = self.scores(members).await?;
@@ -190,7 +190,7 @@ impl<'a> SortedSet<'a> {
         Ok(before - self.len())
     }
 
-    /// Removes the members in a range of places, and returns them.
+    /// Removes and returns the members in a range of ranks.
     pub(crate) async fn take(&mut self, places: Range<u64>) -> Result<Members, CommandError> {
         let taken = self.slice(places.clone()).await?;
         self.0.with(ORDER, |order| order.remove(places.clone())).await?;
@@ -206,13 +206,12 @@ impl<'a> SortedSet<'a> {
         Ok(())
     }
 
-    /// Members with their scores in ascending order, in these places.
+    /// Returns the members in a range of ranks with their scores, in ascending order.
     pub(crate) async fn slice(&mut self, places: Range<u64>) -> Result<Members, CommandError> {
         Ok(self.0.entries(ORDER, places).await?.iter().map(member).collect())
     }
 
-    /// Looks at the members whose scores are in one of these ranges, from one number on and below another, until `look` returns
-    /// `false`.
+    /// Calls `look` for each member whose score is in one of these half-open ranges, until it returns `false`.
     pub(crate) async fn look_between(
         &mut self,
         ranges: &[(u64, u64)],
@@ -233,12 +232,12 @@ impl<'a> SortedSet<'a> {
         self.0.walk_all(ORDER, places, false, look).await
     }
 
-    /// The members in these places.
+    /// Returns the members at these ranks.
     pub(crate) async fn pick(&mut self, places: &[u64]) -> Result<Members, CommandError> {
         Ok(self.0.pick(ORDER, places).await?.iter().map(member).collect())
     }
 
-    /// How many members come before one of this score.
+    /// Returns the rank of a member with this score.
     pub(crate) async fn rank(&mut self, member: &[u8], score: f64) -> Result<u64, CommandError> {
         self.below(&in_order(member, score).key).await
     }
@@ -247,8 +246,8 @@ impl<'a> SortedSet<'a> {
         Ok(self.0.with(ORDER, |order| order.rank(key)).await?.0)
     }
 
-    /// How many members would come before a key if all had this score. Members of several scores have to be in the order of their
-    /// names all the same, or the number means nothing, as in Redis.
+    /// Returns the number of members that would sort before `key` if all had this score. As in Redis, the result is meaningful
+    /// only if members with different scores are still in lexicographical order.
     async fn named_below(&mut self, key: &Bytes, score: f64) -> Result<u64, CommandError> {
         let (mut start, mut end) = (0, self.len());
         while start < end {
@@ -261,7 +260,7 @@ impl<'a> SortedSet<'a> {
         Ok(start)
     }
 
-    /// The places of what lies between two bounds.
+    /// Returns the range of ranks between two bounds.
     pub(crate) async fn places(&mut self, between: &Between) -> Result<Range<u64>, CommandError> {
         let (first, end) = match between {
             Between::Scores { min, min_open, max, max_open } => (
@@ -283,7 +282,7 @@ impl<'a> SortedSet<'a> {
         Ok(start..end.max(start))
     }
 
-    /// About `count` members from a cursor on, and the cursor to go on with.
+    /// Returns about `count` members starting at `cursor`, and the next cursor.
     pub(crate) async fn scan(&mut self, cursor: u64, count: u64) -> Result<(Members, u64), CommandError> {
         if !self.is_named() {
             return Ok((self.slice(0..u64::MAX).await?, 0));
@@ -295,13 +294,13 @@ impl<'a> SortedSet<'a> {
     }
 }
 
-/// What a range by score or by name asks for.
+/// The bounds of a range by score, or of a lexicographical range.
 pub(crate) enum Between {
     Scores { min: f64, min_open: bool, max: f64, max_open: bool },
     Names { min: Name, max: Name },
 }
 
-/// An end of a range by name.
+/// A bound of a lexicographical range.
 pub(crate) enum Name {
     Lowest,
     Highest,
@@ -310,7 +309,7 @@ pub(crate) enum Name {
 }
 
 impl Name {
-    /// The first key that the range begins with, or that is behind its end.
+    /// Converts the bound to a tree key: the inclusive start of the range or, if `is_end` is set, its exclusive end.
     fn key(&self, score: f64, is_end: bool) -> Bytes {
         match self {
             Self::Lowest => Bytes::new(),
@@ -318,7 +317,7 @@ impl Name {
             Self::Closed(name) | Self::Open(name) => {
                 let is_behind = matches!(self, Self::Open(_)) != is_end;
                 let key = place_key(ordered(score), name);
-                // Behind a name comes the same with a zero.
+                // The immediate successor of a name is that name followed by a zero byte.
                 if is_behind { Bytes::from([&key[..], &[0]].concat()) } else { key }
             }
         }
@@ -330,7 +329,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn scores_are_in_the_order_of_numbers() {
+    fn encoded_scores_preserve_numeric_order() {
         let scores = [f64::NEG_INFINITY, -1e300, -1.5, -1.0, -1e-300, 0.0, 1e-300, 1.0, 1.5, 1e300, f64::INFINITY];
         assert!(scores.is_sorted_by(|one, other| ordered(*one) < ordered(*other)));
         scores.iter().for_each(|&score| assert_eq!(score_of(ordered(score)), score));

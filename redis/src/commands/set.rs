@@ -1,4 +1,4 @@
-//! SET and its older forms, MSETEX, GETDEL.
+//! SET and its older variants, MSETEX, GETDEL.
 
 use super::digest::{Only, replace_if};
 use super::numbers::replace;
@@ -23,7 +23,7 @@ pub(crate) async fn set(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply,
         return Ok(Reply::OK);
     }
     let only = only.unwrap_or(Only::If(Condition::Always));
-    // Boxed, so that the usual SET, which does not come here, is no larger for it.
+    // Boxed, so that this path does not enlarge the future of a plain SET.
     let replaced = Box::pin(replace_if(store, key, Some(value), expiry, only, get));
     Ok(match replaced.await? {
         Outcome::Replaced { before, .. } if get => before.map_or(Reply::Null, Reply::Bulk),
@@ -32,8 +32,8 @@ pub(crate) async fn set(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply,
     })
 }
 
-/// `MSETEX numkeys key value [key value …] [EX seconds | PX milliseconds | EXAT seconds | PXAT milliseconds | KEEPTTL]`:
-/// each written for itself. When one fails, others may have been written.
+/// `MSETEX numkeys key value [key value …] [EX seconds | PX milliseconds | EXAT seconds | PXAT milliseconds | KEEPTTL]`: writes
+/// each key independently. If one write fails, others may have succeeded.
 pub(crate) async fn msetex(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let count = positive(&arguments[1]).ok_or(CommandError::Fixed("ERR invalid numkeys value"))?;
     let end = count.checked_mul(2).and_then(|words| words.checked_add(2)).filter(|&end| end <= arguments.len());
@@ -46,9 +46,9 @@ pub(crate) async fn msetex(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
     Ok(Reply::Integer(1))
 }
 
-/// Writes pairs of keys and values, each for itself. When one fails, others may have been written.
+/// Writes each key-value pair independently. If one write fails, others may have succeeded.
 pub(crate) async fn write_each(store: &Store<'_>, pairs: &[Bytes], expiry: Expiry) -> Result<(), CommandError> {
-    // The last value of a key that is named twice wins, whichever write would end first.
+    // Deduplicate first, so that the last value of a repeated key wins regardless of which write would finish first.
     let pairs: HashMap<Bytes, Bytes> =
         pairs.chunks_exact(2).map(|pair| (pair[0].clone(), pair[1].clone())).collect();
     if let Expiry::At(expires_at_ms) = expiry {

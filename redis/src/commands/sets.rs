@@ -14,11 +14,11 @@ use rand::seq::index::sample;
 use rand::{Rng, SeedableRng};
 use std::collections::BTreeSet;
 
-/// Most members that are drawn with repetition at once.
+/// Maximum number of members that one command may sample with replacement.
 const DRAWS_MAX: i64 = 1 << 20;
-/// How many members or fields a scan returns without COUNT, as in Redis.
+/// The default COUNT of SSCAN, HSCAN and ZSCAN, as in Redis.
 const SCAN_COUNT: u64 = 10;
-/// Most keys that are read at once, and most members that are looked for at once.
+/// The batch sizes for reading keys and for looking up members.
 const KEYS_AT_ONCE: usize = 16;
 const MEMBERS_AT_ONCE: usize = 4096;
 
@@ -31,7 +31,7 @@ pub(crate) async fn sadd(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply
     Ok(Reply::number(add(store, &arguments[1], &arguments[2..]).await?))
 }
 
-/// Puts members into a set, and tells how many were not there.
+/// Adds members to a set, and returns how many were new.
 pub(super) async fn add(store: &Store<'_>, key: &Bytes, members: &[Bytes]) -> Result<u64, CommandError> {
     let mut set = open(store, key).await?;
     let before = set.len();
@@ -48,7 +48,7 @@ pub(crate) async fn srem(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply
     Ok(Reply::number(remove(store, &arguments[1], &arguments[2..]).await?))
 }
 
-/// Removes members from a set, and tells how many were there.
+/// Removes members from a set, and returns how many existed.
 pub(super) async fn remove(store: &Store<'_>, key: &Bytes, members: &[Bytes]) -> Result<u64, CommandError> {
     let mut set = open(store, key).await?;
     let before = set.len();
@@ -60,19 +60,19 @@ pub(super) async fn remove(store: &Store<'_>, key: &Bytes, members: &[Bytes]) ->
     Ok(removed)
 }
 
-/// All members of a set.
+/// Returns all members of a set.
 pub(crate) async fn members(store: &Store<'_>, key: &Bytes, found: &Found) -> Result<Vec<Bytes>, CommandError> {
     let mut set = Collection::of(store, key, Kind::Set, found)?;
     let entries = set.entries(0, 0..u64::MAX).await?;
     let mut members: Vec<Bytes> = entries.iter().map(|entry| name_of(&entry.key)).collect();
-    // Those of a small set in an order that people can follow.
+    // Sort a small set, for readability.
     if set.trees()[0].is_leaf() {
         members.sort_unstable();
     }
     Ok(members)
 }
 
-/// Makes a key hold a set, whatever it held. An empty one deletes it.
+/// Overwrites a key with a set, or deletes the key if the set is empty.
 pub(super) async fn write<'m>(
     store: &Store<'_>,
     key: &Bytes,
@@ -112,7 +112,7 @@ async fn are_members(set: &mut Collection<'_>, members: &[Bytes]) -> Result<Vec<
     set.each(0, &keys_of(members), |set, key| Ok(set.rank(key)?.1)).await
 }
 
-/// `SRANDMEMBER key [count]`: a negative count draws with repetition.
+/// `SRANDMEMBER key [count]`: a negative count samples with replacement.
 pub(crate) async fn srandmember(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let count = match &arguments[2..] {
         [] => None,
@@ -126,7 +126,7 @@ pub(crate) async fn srandmember(store: &Store<'_>, arguments: &[Bytes]) -> Resul
     Ok(if count.is_some() { Reply::Array(members.collect()) } else { members.next().unwrap_or(Reply::Null) })
 }
 
-/// A count of SRANDMEMBER or HRANDFIELD.
+/// Parses the count of SRANDMEMBER, HRANDFIELD or ZRANDMEMBER.
 pub(crate) fn count_to_draw(count: &Bytes) -> Result<i64, CommandError> {
     let count = integer(count).ok_or(CommandError::NotInteger)?;
     if count < -DRAWS_MAX {
@@ -135,8 +135,8 @@ pub(crate) fn count_to_draw(count: &Bytes) -> Result<i64, CommandError> {
     Ok(count)
 }
 
-/// Places of what was drawn: each once, or with repetition when the count is negative. A transaction that is run again draws the
-/// same. Refuses to draw more than a reply may have.
+/// Samples random indexes below `length`, with replacement if `count` is negative. A retried transaction samples the same
+/// indexes. Fails if the sample would exceed the maximum reply size.
 pub(crate) fn draw(store: &Store<'_>, length: u64, count: i64) -> Result<Vec<u64>, CommandError> {
     let mut random = StdRng::seed_from_u64(store.random_number());
     let wanted = usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX);
@@ -190,19 +190,19 @@ pub(crate) async fn sscan(store: &Store<'_>, arguments: &[Bytes]) -> Result<Repl
     Ok(scan.page(next, members.map(Reply::Bulk).collect()))
 }
 
-/// What SSCAN, HSCAN and ZSCAN are asked for.
+/// The parsed arguments of SSCAN, HSCAN and ZSCAN.
 pub(crate) struct PartScan<'a> {
-    /// From where on; zero: from the beginning.
+    /// The position at which to resume, or zero to start.
     pub(crate) cursor: u64,
-    /// How many are looked at, about.
+    /// Approximate number of entries to examine.
     pub(crate) count: u64,
     pattern: Option<&'a Bytes>,
-    /// Whether only names are wanted.
+    /// Whether to omit the values (NOVALUES).
     pub(crate) names_only: bool,
 }
 
 impl<'a> PartScan<'a> {
-    /// Reads the cursor and the options.
+    /// Parses the cursor and the options.
     pub(crate) fn parse(arguments: &'a [Bytes], of_hash: bool) -> Result<Self, CommandError> {
         let cursor = std::str::from_utf8(&arguments[0]).ok().and_then(|cursor| cursor.parse::<u64>().ok());
         let cursor = cursor.ok_or(CommandError::Cursor)?;
@@ -230,29 +230,29 @@ impl<'a> PartScan<'a> {
         Ok(scan)
     }
 
-    /// Whether a name is among those asked for.
+    /// Whether a name matches the MATCH pattern, if there is one.
     pub(crate) fn wants(&self, name: &[u8]) -> bool {
         self.pattern.is_none_or(|pattern| glob::matches(pattern, name))
     }
 
-    /// A page, and the cursor to go on with.
+    /// Builds the reply from the next cursor and the items.
     pub(crate) fn page(&self, next: u64, items: Vec<Reply>) -> Reply {
         Reply::Array(vec![Reply::Text(next.to_string()), Reply::Array(items)])
     }
 }
 
-/// How several sets are put together.
+/// A set operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Combination {
     /// SINTER, ZINTER.
     Intersection,
     /// SUNION, ZUNION.
     Union,
-    /// SDIFF, ZDIFF: the first without the others.
+    /// SDIFF, ZDIFF: the first set minus the others.
     Difference,
 }
 
-/// `SINTER key [key …]` and the like, each key read for itself.
+/// `SINTER key [key …]` and the like. The keys are read independently.
 pub(crate) async fn combined(
     store: &Store<'_>,
     keys: &[Bytes],
@@ -272,7 +272,7 @@ pub(crate) async fn sintercard(store: &Store<'_>, arguments: &[Bytes]) -> Result
     Ok(Reply::count(combine(store, keys, Combination::Intersection).await?.len().min(limit)))
 }
 
-/// `[LIMIT limit]`, where 0 is none.
+/// Parses `[LIMIT limit]`, where 0 means unlimited.
 pub(crate) fn limit(options: &[Bytes]) -> Result<usize, CommandError> {
     let limit = match options {
         [] => 0,
@@ -285,7 +285,7 @@ pub(crate) fn limit(options: &[Bytes]) -> Result<usize, CommandError> {
     Ok(if limit == 0 { usize::MAX } else { limit })
 }
 
-/// Members of several sets put together.
+/// Returns the intersection, union or difference of several sets.
 pub(crate) async fn combine(
     store: &Store<'_>,
     keys: &[Bytes],
@@ -298,14 +298,14 @@ pub(crate) async fn combine(
         for (key, found) in keys.iter().zip(store.read_all(keys.to_vec()).await) {
             sets.push(Collection::of(store, key, Kind::Set, &found?)?);
         }
-        // The fewer members there are to begin with, the fewer are looked for in the others.
+        // Start with the smallest set, to minimize the lookups in the others.
         if combination == Combination::Intersection {
             sets.sort_by_key(Collection::len);
         }
         for mut set in sets {
             if std::mem::take(&mut is_first) || combination == Combination::Union {
                 let add = |_, entry: Entry| {
-                    // A slice would keep all of the page that it is a part of.
+                    // Copy the member, because a slice would retain its whole page.
                     let member = Bytes::copy_from_slice(&name_of(&entry.key));
                     let member_bytes = member.len() + size_of::<Bytes>();
                     bytes += if combined.insert(member) { member_bytes } else { 0 };
@@ -320,7 +320,7 @@ pub(crate) async fn combine(
     Ok(combined)
 }
 
-/// Keeps those that are members of a set, or those that are not.
+/// Retains the elements of `combined` that are in `set` if `members` is true, and otherwise those that are not.
 async fn retain(
     combined: &mut BTreeSet<Bytes>,
     set: &mut Collection<'_>,

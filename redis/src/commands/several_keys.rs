@@ -1,6 +1,6 @@
 //! Commands that read some keys and write others: RENAME, RENAMENX, COPY, SMOVE, SINTERSTORE and the like, MSETNX.
 //!
-//! They are carried out within a transaction, so what is read here has not changed when it is written.
+//! They execute in a transaction, so the values that they read cannot change before they write.
 
 use super::collection;
 use super::sets::{self, Combination, combine};
@@ -33,7 +33,7 @@ pub(crate) async fn renamenx(from: (&Store<'_>, &Bytes), to: (&Store<'_>, &Bytes
     rename_if_free(from, to).await
 }
 
-/// Gives a key another name if it is there and nothing has that name. Returns whether it did.
+/// Renames a key if it exists and the destination does not. Replies with 1 if it was renamed, and otherwise 0.
 pub(crate) async fn rename_if_free(
     from: (&Store<'_>, &Bytes),
     to: (&Store<'_>, &Bytes),
@@ -70,7 +70,7 @@ pub(crate) async fn to_database(store: &Store<'_>, arguments: &[Bytes]) -> Resul
     rename_if_free((store, &arguments[1]), (&there, &arguments[1])).await
 }
 
-/// The database that COPY copies to, and whether it replaces what is there.
+/// Parses the options of COPY: the destination database, and whether REPLACE was given.
 pub(crate) fn copy_options(
     scope: Scope,
     mut options: &[Bytes],
@@ -92,7 +92,7 @@ pub(crate) fn copy_options(
     Ok((database, replace))
 }
 
-/// Makes a key hold what was found at another, until the same time. Whatever it held is gone.
+/// Overwrites a key with the value found at another key, including its expiry time.
 async fn copy_value_to(
     from: (&Store<'_>, &Bytes),
     found: &Found,
@@ -108,7 +108,7 @@ async fn copy_value_to(
     }
 }
 
-/// Makes a key hold what can be seen of an object that was computed for it. Pages of a collection are such keys, too.
+/// Overwrites a key with the visible value of an object that was computed for it. The key may also be a page of a collection.
 pub(crate) async fn store_computed(store: &Store<'_>, key: &Bytes, found: &Found) -> Result<(), CommandError> {
     let Some(visible) = found.visible() else { return Ok(store.delete(key.clone()).await.map(drop)?) };
     if let Some(value) = visible.value() {
@@ -178,7 +178,7 @@ pub(crate) async fn msetnx(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
 
 /// `BITOP AND | OR | XOR | NOT destination key [key …]`
 pub(crate) async fn bitop(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    // Each byte of the result begins as this, which leaves that of the first key as it is. NOT is XOR with ones.
+    // Each result byte starts as the operation's identity element, except that NOT is implemented as XOR with 0xff.
     let (initial, combine): (u8, fn(u8, u8) -> u8) = match arguments[1].to_ascii_lowercase().as_slice() {
         b"and" => (0xff, |one, other| one & other),
         b"or" => (0, |one, other| one | other),

@@ -1,4 +1,4 @@
-//! CLUSTER COUNTKEYSINSLOT and GETKEYSINSLOT: a hash slot is a part of the ring, and is walked like the whole.
+//! CLUSTER COUNTKEYSINSLOT and GETKEYSINSLOT. A hash slot is a contiguous range of the ring, so it is scanned in the same way.
 
 use super::scan::{COUNT_MAX, Page, first_block_of_slot, walk};
 use super::store::Store;
@@ -61,7 +61,7 @@ async fn keys(store: &Store<'_>, slot: u16, wanted: usize) -> Result<Reply, Comm
     Ok(Reply::Array(found.into_iter().map(Reply::Bulk).collect()))
 }
 
-/// About `count` keys of a slot from a block on; `next` is `None` when the slot is at its end.
+/// Returns about `count` keys of a slot, starting at block `from`. `next` is `None` at the end of the slot.
 async fn page(store: &Store<'_>, slot: u16, from: u64, count: usize) -> Result<Page, RequestError> {
     let view = store.ring().ok_or(RequestError::NoRing)?;
     let mut page = walk(store.inner, Some(store.scope.database), &view, from, count, 1).await?;

@@ -46,7 +46,7 @@ pub(crate) async fn sort(store: &Store<'_>, arguments: &[Bytes], read_only: bool
     Ok(Reply::count(list.len()))
 }
 
-/// All elements, in the order that is asked for.
+/// Returns all elements in the requested order.
 async fn ordered(
     store: &Store<'_>,
     key: &Bytes,
@@ -61,7 +61,7 @@ async fn ordered(
         }
         _ => lists::elements(store, key, found).await?,
     };
-    // A pattern that names no element says that no other order is wanted than they have. A set is given one.
+    // A BY pattern without `*` disables sorting. A set has no order of its own, so it is sorted anyway.
     let as_it_is = options.by.is_some_and(|pattern| !pattern.contains(&b'*'));
     if as_it_is && kind != Some(Kind::Set) {
         if options.descending {
@@ -92,12 +92,12 @@ async fn ordered(
 fn within(limit: Option<(i64, i64)>, length: usize) -> std::ops::Range<usize> {
     let Some((offset, count)) = limit else { return 0..length };
     let start = usize::try_from(offset).unwrap_or(0).min(length);
-    // A negative count is all that follow.
+    // A negative count means all remaining elements.
     start..usize::try_from(count).map_or(length, |count| start.saturating_add(count).min(length))
 }
 
-/// What a pattern finds for each element: `#` the element itself, `PREFIX*SUFFIX` the string of that key with the element in
-/// the place of the star, `PREFIX*SUFFIX->FIELD` a field of that hash.
+/// Resolves a BY or GET pattern for each element. `#` yields the element itself. `PREFIX*SUFFIX` yields the string at the key
+/// formed by substituting the element for `*`, and `PREFIX*SUFFIX->FIELD` yields a field of the hash at that key.
 async fn look_up(
     store: &Store<'_>,
     pattern: &Bytes,

@@ -1,4 +1,4 @@
-//! Sorted sets put together: ZUNION, ZINTERSTORE and the like.
+//! Set operations on sorted sets: ZUNION, ZINTERSTORE and the like.
 
 use super::collection::Collection;
 use super::each_key::read_each;
@@ -13,7 +13,7 @@ use bytes::Bytes;
 use dynamo::object::Kind;
 use std::collections::HashMap;
 
-/// The members of a sorted set, or those of a set, each with the score 1.
+/// Returns the members of a sorted set, or the members of a plain set with a score of 1 each.
 async fn members(store: &Store<'_>, key: &Bytes, found: &Found) -> Result<Members, CommandError> {
     match found.visible().map(|visible| visible.kind) {
         Some(Kind::Set) => {
@@ -37,8 +37,10 @@ impl Combination {
     }
 }
 
-/// Reads sets, each with the place of its key, in the order in which they are put together. Redis begins with the smallest, and the
-/// order in which numbers are added shows in the last digit. No more is kept than a reply may have; the others have to be read again.
+/// Reads the input sets and returns them with the indexes of their keys, in the order in which to combine them. Like Redis, it
+/// starts with the smallest set, because the order of floating-point additions affects the last digit.
+///
+/// Objects are retained only up to the maximum reply size. The rest are `None`, and must be read again.
 async fn read(
     store: &Store<'_>,
     keys: &[Bytes],
@@ -59,7 +61,7 @@ async fn read(
     Ok(sets.into_iter().map(|(_, at, found)| (at, found)).collect())
 }
 
-/// Members of several sets put together, with what their scores come to.
+/// Returns the intersection, union or difference of several sets, with aggregated scores.
 async fn combine(
     store: &Store<'_>,
     keys: &[Bytes],
@@ -76,7 +78,7 @@ async fn combine(
         };
         let members = members(store, key, &found).await?.into_iter();
         let weighted = |score: f64| match combination {
-            // There, what is no number makes the whole sum 0.
+            // As in Redis, a NaN product here makes the whole sum 0.
             Combination::Intersection if place > 0 => score * weight,
             _ => or_zero(score * weight),
         };
@@ -100,8 +102,8 @@ async fn combine(
     Ok(result)
 }
 
-/// `ZUNION numkeys key [key …] [WEIGHTS weight …] [AGGREGATE SUM | MIN | MAX] [WITHSCORES]` and the like, and with a
-/// destination before it `ZUNIONSTORE`. The sets may be sets without scores, too.
+/// `ZUNION numkeys key [key …] [WEIGHTS weight …] [AGGREGATE SUM | MIN | MAX] [WITHSCORES]` and the like, and their STORE
+/// variants if `destination` is given. The inputs may also be plain sets.
 pub(crate) async fn combined(
     store: &Store<'_>,
     arguments: &[Bytes],
@@ -142,7 +144,7 @@ pub(crate) async fn combined(
     match destination {
         Some(destination) => write(store, destination, members).await,
         None => {
-            // Minus zero is zero.
+            // Adding 0.0 normalizes negative zero.
             let score = |(_, score): &(Bytes, f64)| score + 0.0;
             members.sort_by(|one, other| score(one).total_cmp(&score(other)).then_with(|| one.0.cmp(&other.0)));
             Ok(listed(members, with_scores))
@@ -179,7 +181,7 @@ impl Aggregate {
 
     fn of(self, first: f64, second: f64) -> f64 {
         match self {
-            // Of opposite infinities, zero, as in Redis.
+            // The sum of opposite infinities is zero, as in Redis.
             Self::Sum => or_zero(first + second),
             Self::Min => first.min(second),
             Self::Max => first.max(second),

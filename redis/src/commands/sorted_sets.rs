@@ -14,14 +14,14 @@ pub(super) const NOT_FLOAT: CommandError = CommandError::Fixed("ERR value is not
 const NOT_RANGE: CommandError = CommandError::Fixed("ERR min or max is not a float");
 const NOT_LEXICAL: CommandError = CommandError::Fixed("ERR min or max not valid string range item");
 
-/// All members of a sorted set with their scores, in that order.
+/// Returns all members of a sorted set with their scores, in score order.
 pub(super) async fn scored(store: &Store<'_>, key: &Bytes, found: &Found) -> Result<Members, CommandError> {
     SortedSet::of(store, key, found)?.slice(0..u64::MAX).await
 }
 
 impl Between {
     fn scores(min: &Bytes, max: &Bytes) -> Result<Self, CommandError> {
-        // As in Redis, nothing is zero.
+        // As in Redis, an empty string parses as zero.
         let number = |text: &[u8]| if text.is_empty() { Ok(0.0) } else { nearest(text).ok_or(NOT_RANGE) };
         let bound = |text: &Bytes| match text.strip_prefix(b"(") {
             Some(text) => Ok((number(text)?, true)),
@@ -43,22 +43,22 @@ impl Between {
     }
 }
 
-/// A number, which may have a fraction. One that is beyond what can be kept is none.
+/// Parses a floating-point number. Returns `None` if it overflows or underflows an `f64`.
 pub(crate) fn float(text: &[u8]) -> Option<f64> {
     let digits = text.split(|byte| b"eE".contains(byte)).next().unwrap_or_default();
     let is_zero = !digits.iter().any(|digit| (b'1'..=b'9').contains(digit));
     let is_kept = |number: &f64| number.is_finite() && (*number == 0.0) == is_zero;
-    // Infinity is a word.
+    // Infinity is accepted only if it is spelled as a word, such as `inf`.
     nearest(text).filter(|number| is_kept(number) || !digits.iter().any(u8::is_ascii_digit))
 }
 
-/// The nearest number that can be kept.
+/// Parses a number to the nearest `f64`. Rejects NaN.
 pub(super) fn nearest(text: &[u8]) -> Option<f64> {
     let text = std::str::from_utf8(text).ok()?;
     text.parse::<f64>().ok().filter(|number| !number.is_nan())
 }
 
-/// Members as a client gets them; with scores, in RESP3 each pair is an array.
+/// Builds the reply for a list of members. With scores, each pair is a nested array in RESP3.
 pub(super) fn listed(members: Members, with_scores: bool) -> Reply {
     if !with_scores {
         return Reply::Array(members.into_iter().map(|(member, _)| Reply::Bulk(member)).collect());
@@ -116,7 +116,7 @@ pub(crate) async fn zadd(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply
         result = Reply::Double(score);
         match before {
             None => added += 1,
-            // Minus zero is zero.
+            // Negative zero compares equal to zero, so it is not an update.
             Some(before) => updated += i64::from(before != score),
         }
         set.insert(&member, before, score).await?;
@@ -191,7 +191,7 @@ pub(crate) async fn zcount(store: &Store<'_>, arguments: &[Bytes], by_name: bool
     Ok(Reply::number(places.end - places.start))
 }
 
-/// By what a range is given.
+/// How the bounds of a range are specified: by rank, by score or lexicographically.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum By {
     Rank,
@@ -199,7 +199,7 @@ pub(crate) enum By {
     Name,
 }
 
-/// What a range command asks for.
+/// The parsed options of a range command.
 pub(crate) struct Asked {
     by: By,
     reverse: bool,
@@ -208,7 +208,7 @@ pub(crate) struct Asked {
 }
 
 impl Asked {
-    /// Options behind the ends of the range. Those of ZRANGE may say by what it is given, too.
+    /// Parses the options after the bounds. If `by` is `None`, as for ZRANGE, they may include BYSCORE, BYLEX and REV.
     pub(crate) fn parse(by: Option<By>, reverse: bool, mut options: &[Bytes]) -> Result<Self, CommandError> {
         let free = by.is_none();
         let mut asked = Self { by: by.unwrap_or(By::Rank), reverse, with_scores: false, limit: None };
@@ -251,7 +251,7 @@ impl Asked {
         Ok(asked)
     }
 
-    /// The places that are asked for, in ascending order.
+    /// Returns the selected range of ranks, in ascending order.
     async fn places(
         &self,
         set: &mut SortedSet<'_>,
@@ -265,7 +265,7 @@ impl Asked {
             let places = lists::range(start, end, length);
             return Ok(if self.reverse { length - places.end..length - places.start } else { places });
         }
-        // In reverse the higher end comes first.
+        // In a reverse range, the upper bound comes first.
         let (min, max) = if self.reverse { (end, start) } else { (start, end) };
         let between = if self.by == By::Name { Between::names } else { Between::scores }(min, max)?;
         let places = set.places(&between).await?;
@@ -289,7 +289,7 @@ impl Asked {
     }
 }
 
-/// `ZRANGE key start stop [BYSCORE | BYLEX] [REV] [LIMIT offset count] [WITHSCORES]` and its older forms.
+/// `ZRANGE key start stop [BYSCORE | BYLEX] [REV] [LIMIT offset count] [WITHSCORES]` and its older variants.
 pub(crate) async fn zrange(
     store: &Store<'_>,
     arguments: &[Bytes],
@@ -313,7 +313,7 @@ pub(crate) async fn zrangestore(store: &Store<'_>, arguments: &[Bytes]) -> Resul
     write(store, &arguments[1], members).await
 }
 
-/// Makes a key hold these members and nothing else. Answers how many there are; none deletes it.
+/// Overwrites a key with a sorted set, or deletes the key if there are no members. Replies with the number of members.
 pub(super) async fn write(store: &Store<'_>, key: &Bytes, members: Members) -> Result<Reply, CommandError> {
     let set = SortedSet::filled(store, key, members);
     let length = set.len();
@@ -349,14 +349,14 @@ pub(crate) async fn zpop(store: &Store<'_>, arguments: &[Bytes], highest: bool) 
     let taken = pop(store, &arguments[1], count.unwrap_or(1), highest).await?;
     Ok(match count {
         Some(_) => listed(taken, true),
-        // One member is no list of pairs, not even in RESP3.
+        // Without a count, the reply is a flat array, even in RESP3.
         None => Reply::Array(
             taken.into_iter().flat_map(|(member, score)| [Reply::Bulk(member), Reply::Double(score)]).collect(),
         ),
     })
 }
 
-/// Takes members from an end, as many as there are of so many.
+/// Pops up to `count` members with the highest or lowest scores.
 async fn pop(store: &Store<'_>, key: &Bytes, count: usize, highest: bool) -> Result<Members, CommandError> {
     let mut set = SortedSet::open(store, key).await?;
     let length = set.len();
@@ -412,7 +412,7 @@ pub(crate) async fn zmpop(store: &Store<'_>, arguments: &[Bytes]) -> Result<Repl
     Ok(Reply::NullArray)
 }
 
-/// Whether the members of the highest scores are to be taken, or those of the lowest.
+/// Parses `MIN | MAX`. Returns `true` for MAX.
 pub(crate) fn highest(word: &Bytes) -> Result<bool, CommandError> {
     match word.to_ascii_lowercase().as_slice() {
         b"min" => Ok(false),
@@ -421,7 +421,7 @@ pub(crate) fn highest(word: &Bytes) -> Result<bool, CommandError> {
     }
 }
 
-/// `BZPOPMIN key [key …] timeout`, `BZPOPMAX`, without waiting.
+/// `BZPOPMIN key [key …] timeout`, `BZPOPMAX`: one attempt, without blocking.
 pub(crate) async fn bzpop(store: &Store<'_>, arguments: &[Bytes], highest: bool) -> Result<Reply, CommandError> {
     for key in &arguments[1..arguments.len() - 1] {
         if let Some((member, score)) = pop(store, key, 1, highest).await?.pop() {

@@ -1,5 +1,4 @@
-//! The store as a connection uses it: in the database and with the consistency it has chosen, and with the kinds that
-//! Redis knows.
+//! A connection's view of the store. It applies the selected database and consistency settings, and Redis's data types.
 
 use crate::broker::events::KeyEvent;
 use crate::database::Database;
@@ -18,40 +17,40 @@ use std::ops::Deref;
 
 pub(crate) use crate::store::OPERATIONS_MAX;
 
-/// How often a change is tried that is read, computed and written if nothing else was written meanwhile.
+/// Maximum number of attempts of an optimistic read-modify-write.
 pub(crate) const ATTEMPTS_MAX: usize = 32;
 
-/// A store, and how one connection wants its reads and writes done.
+/// The store, combined with one connection's settings for reads and writes.
 pub(crate) struct Store<'a> {
-    /// The store, with the keys as they are stored.
+    /// The underlying store, which takes stored keys.
     pub(crate) inner: &'a dyn KeyValue,
-    /// What the connection has chosen.
+    /// The connection's settings.
     pub(crate) scope: Scope,
     /// Listings of keys and channels are limited to those that this user may read. `None`: they are complete.
     pub(crate) user: Option<&'a User>,
 }
 
-/// What a connection has chosen for its commands.
+/// The settings that a connection has chosen for its commands.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Scope {
-    /// With `ANNULUS CONSISTENCY`.
+    /// Set by `ANNULUS CONSISTENCY`.
     pub(crate) consistency: Consistency,
-    /// With `SELECT`.
+    /// Set by `SELECT`.
     pub(crate) database: Database,
-    /// With `HELLO`.
+    /// Set by `HELLO`.
     pub(crate) protocol: Protocol,
-    /// Address of the client, where it is known.
+    /// The client's address, if known.
     pub(crate) client: Option<IpAddr>,
 }
 
-/// A key's object as it was read.
+/// The result of reading a key: its object, and the time of the read.
 #[derive(Debug)]
 pub(crate) struct Found {
     object: Object,
     now_ms: u64,
 }
 
-/// Reads a key, named as it is stored, from a majority, as a transaction does.
+/// Reads a stored key from a majority of its replicas, as a transaction does.
 pub(crate) async fn read_strictly(store: &dyn KeyValue, key: &Bytes) -> Result<Object, RequestError> {
     let quorums = store.ring().map(|view| view.ring().quorums).unwrap_or_default();
     store.get(key.clone(), Consistency::majority(quorums)).await
@@ -66,22 +65,22 @@ impl Deref for Store<'_> {
 }
 
 impl<'a> Store<'a> {
-    /// The store with a connection's choices, and with complete listings.
+    /// Creates a view with a connection's settings, whose listings are not filtered by user.
     pub(crate) fn new(inner: &'a dyn KeyValue, scope: Scope) -> Self {
         Self { inner, scope, user: None }
     }
 
-    /// A database, read and written as the cluster says.
+    /// Creates a view of a database with the cluster's default consistency.
     pub(crate) fn of(inner: &'a dyn KeyValue, database: Database) -> Self {
         Self::new(inner, Scope { database, ..Scope::default() })
     }
 
-    /// What a key is stored as.
+    /// Returns the stored form of a key, which encodes its database.
     pub(crate) fn stored(&self, key: &Bytes) -> Bytes {
         self.scope.database.stored(key)
     }
 
-    /// Tells what the command that runs has done to a key, if that cannot be seen from outside.
+    /// Publishes a keyspace event that only the command's handler can detect.
     pub(crate) fn tell_of(&self, key: &Bytes, event: &str) {
         self.inner.tell(&[KeyEvent::new(self.stored(key), event)]);
     }
@@ -97,13 +96,13 @@ impl<'a> Store<'a> {
         Ok(Found { object, now_ms: self.inner.now_ms() })
     }
 
-    /// The same without waiting; `None`: the store has to ask others.
+    /// Reads a key without waiting. Returns `None` if other replicas must be queried.
     pub(crate) fn try_read(&self, key: &Bytes) -> Option<Found> {
         let object = self.inner.try_get(&self.stored(key), self.scope.consistency)?;
         Some(Found { object, now_ms: self.inner.now_ms() })
     }
 
-    /// Reads keys at once, each with its own outcome.
+    /// Reads several keys concurrently, and returns a result for each.
     pub(crate) async fn read_all(&self, keys: Vec<Bytes>) -> Vec<Result<Found, RequestError>> {
         let keys = keys.iter().map(|key| self.stored(key)).collect();
         let objects = self.inner.get_all(keys, self.scope.consistency).await;
@@ -116,7 +115,7 @@ impl<'a> Store<'a> {
         self.read(key).await?.string()
     }
 
-    /// Writes a string over whatever the coordinating replica has.
+    /// Writes a string, superseding all values that the coordinating replica has.
     pub(crate) async fn overwrite(
         &self,
         key: Bytes,
@@ -126,8 +125,8 @@ impl<'a> Store<'a> {
         self.write_value(&key, stored_string(value), expires_at_ms).await
     }
 
-    /// Makes a key hold a collection that is kept whole, until the same time as before. Only for transactions: of two such writes at
-    /// the same time one would be lost.
+    /// Writes a collection as a single value, and preserves the key's expiry time. Must be called in a transaction, because
+    /// otherwise one of two concurrent writes would be lost.
     pub(crate) async fn write_packed(&self, key: &Bytes, kind: Kind, data: &[u8]) -> Result<(), CommandError> {
         let (bytes, bytes_max) = (data.len() as u64, self.inner.limits().collection_bytes_max as u64);
         if bytes > bytes_max {
@@ -137,7 +136,7 @@ impl<'a> Store<'a> {
         Ok(self.write_value(key, packed(kind, data), expires_at_ms).await.map(drop)?)
     }
 
-    /// Writes a value as it is stored over whatever the coordinating replica has.
+    /// Writes a value that is already in its stored form, superseding all values that the coordinating replica has.
     pub(crate) async fn write_value(
         &self,
         key: &Bytes,
@@ -148,7 +147,7 @@ impl<'a> Store<'a> {
         self.inner.put(self.stored(key), write, self.scope.consistency).await
     }
 
-    /// Writes strings to different keys, or deletes those without one. The outcomes are in the same order.
+    /// Writes strings to distinct keys, and deletes the keys whose value is `None`. Returns the results in the same order.
     pub(crate) async fn overwrite_all(
         &self,
         values: impl IntoIterator<Item = (Bytes, Option<Bytes>)>,
@@ -162,18 +161,18 @@ impl<'a> Store<'a> {
         self.inner.put_all(writes, self.scope.consistency).await
     }
 
-    /// Deletes whatever the coordinating replica has.
+    /// Deletes a key, superseding all values that the coordinating replica has.
     pub(crate) async fn delete(&self, key: Bytes) -> Result<Written, RequestError> {
         self.delete_stored(self.stored(&key)).await
     }
 
-    /// Deletes a key that is named as it is stored.
+    /// Deletes a key that is given in its stored form.
     pub(crate) async fn delete_stored(&self, key: Bytes) -> Result<Written, RequestError> {
         let write = Write { payload: Payload::Tombstone, expires_at_ms: None, causality: Causality::Overwrite };
         self.inner.put(key, write, self.scope.consistency).await
     }
 
-    /// Carries out a change. A refusal is an error.
+    /// Applies a change to a key. A refusal is returned as an error.
     pub(crate) async fn change(&self, key: &Bytes, change: Change) -> Result<Outcome, CommandError> {
         match self.inner.change(self.stored(key), change, self.scope.consistency).await? {
             Outcome::Refused(refusal) => Err(CommandError::Refused(refusal)),
@@ -181,7 +180,7 @@ impl<'a> Store<'a> {
         }
     }
 
-    /// Has a key that was just written expire, if there is a time for that.
+    /// Sets the expiry time of a key that was just written. Does nothing if `at_ms` is `None`.
     pub(super) async fn expire(&self, key: &Bytes, at_ms: Option<u64>) -> Result<(), CommandError> {
         if at_ms.is_some() {
             self.change(key, Change::Expire { at_ms, only: ExpiryCondition::Always, read: false }).await?;
@@ -189,7 +188,7 @@ impl<'a> Store<'a> {
         Ok(())
     }
 
-    /// Carries out a change that answers a number.
+    /// Applies a change whose result is an integer.
     pub(crate) async fn number(&self, key: &Bytes, change: Change) -> Result<i64, CommandError> {
         match self.change(key, change).await? {
             Outcome::Number(number) => Ok(number),
@@ -200,27 +199,27 @@ impl<'a> Store<'a> {
 }
 
 impl Found {
-    /// An object that was found elsewhere.
+    /// Wraps an object that was obtained elsewhere.
     pub(crate) fn new(object: Object, now_ms: u64) -> Self {
         Self { object, now_ms }
     }
 
-    /// What a client sees; `None`: nothing.
+    /// Returns the value that clients see, or `None` if the key is missing, deleted or expired.
     pub(crate) fn visible(&self) -> Option<Visible<'_>> {
         self.object.visible(self.now_ms)
     }
 
-    /// The time that decides what has expired of it, in milliseconds since 1970.
+    /// Returns the time against which expiry is evaluated, in milliseconds since 1970.
     pub(crate) fn now_ms(&self) -> u64 {
         self.now_ms
     }
 
-    /// The object itself.
+    /// Returns the underlying object.
     pub(crate) fn object(&self) -> &Object {
         &self.object
     }
 
-    /// What a client sees if it is of this kind.
+    /// Returns the value that clients see. Fails with WRONGTYPE if it has another data type.
     pub(crate) fn of_kind(&self, kind: Kind) -> Result<Option<Visible<'_>>, CommandError> {
         match self.visible() {
             Some(visible) if visible.kind != kind => Err(CommandError::WrongType),
@@ -228,13 +227,13 @@ impl Found {
         }
     }
 
-    /// The string.
+    /// Returns the string value. Fails with WRONGTYPE for other data types.
     pub(crate) fn string(&self) -> Result<Option<Bytes>, CommandError> {
         Ok(self.of_kind(Kind::String)?.map(|visible| visible.string()))
     }
 }
 
-/// A kind as TYPE names it.
+/// Returns the name of a data type, as reported by TYPE.
 pub(crate) fn kind_name(kind: Kind) -> &'static str {
     match kind {
         Kind::String => "string",
@@ -246,12 +245,12 @@ pub(crate) fn kind_name(kind: Kind) -> &'static str {
     }
 }
 
-/// A number of things that cannot be none, such as keys.
+/// Parses a count that must be positive, such as `numkeys`.
 pub(super) fn positive(text: &Bytes) -> Option<usize> {
     integer(text).and_then(|number| usize::try_from(number).ok()).filter(|&number| number > 0)
 }
 
-/// The database that SELECT names.
+/// Parses a database number, as given to SELECT.
 pub(crate) fn parse_database(number: &Bytes) -> Result<Database, CommandError> {
     let number = integer(number).ok_or(CommandError::NotInteger)?;
     Database::numbered(number).ok_or(CommandError::Fixed("ERR DB index is out of range"))

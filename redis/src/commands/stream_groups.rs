@@ -11,16 +11,16 @@ use crate::protocol::reply::Reply;
 use crate::rdb::Entry;
 use bytes::Bytes;
 
-/// How many entries that were given XAUTOCLAIM looks at at once.
+/// Number of pending entries that XAUTOCLAIM reads in each batch.
 const LOOKED_AT_ONCE: usize = 100;
-/// How many entries XAUTOCLAIM looks at for each that it is asked for, as in Redis.
+/// XAUTOCLAIM examines at most COUNT times this many pending entries, as in Redis.
 const LOOKED_AT_FOR_EACH: usize = 10;
-/// Most entries that XAUTOCLAIM can be asked for, as in Redis.
+/// The maximum COUNT of XAUTOCLAIM, as in Redis.
 const CLAIMED_MAX: usize = (i64::MAX / 16) as usize;
 
 const NO_GROUP: CommandError = CommandError::Fixed("ERR Missing GROUP option for XREADGROUP");
 
-/// Gives a consumer entries that no consumer has.
+/// Delivers to a consumer the entries that have not yet been delivered to its group.
 async fn give_new(
     stream: &mut Stream<'_>,
     group: usize,
@@ -44,7 +44,7 @@ async fn give_new(
     Ok(new.iter().map(Entry::reply).collect())
 }
 
-/// Gives a consumer once more what it was given after an entry and has not acknowledged.
+/// Redelivers a consumer's pending entries with IDs greater than `after`.
 async fn give_again(
     stream: &mut Stream<'_>,
     group: usize,
@@ -74,27 +74,28 @@ async fn give_again(
     Ok(again)
 }
 
-/// How XCLAIM and XAUTOCLAIM give entries to another consumer.
+/// The options with which XCLAIM and XAUTOCLAIM transfer entries to another consumer.
 struct Claim<'a> {
     consumer: &'a Bytes,
     now_ms: u64,
-    /// Only what was given at least so long ago.
+    /// The minimum idle time of an entry to claim.
     idle_ms: u64,
-    /// When it counts as given.
+    /// The delivery time to record.
     given_ms: u64,
-    /// How often it counts as given; `None`: once more than before, unless only ids are asked for.
+    /// The delivery count to record. If `None`, the count is incremented, unless JUSTID was given.
     times: Option<u64>,
     just_id: bool,
 }
 
 impl<'a> Claim<'a> {
     fn new(consumer: &'a Bytes, idle_ms: i64, now_ms: u64) -> Self {
-        // Entries without a consumer have the time 1970, which is always old enough.
+        // An entry without a consumer has a delivery time of zero. The cap ensures that it always counts as idle long enough.
         let idle_ms = u64::try_from(idle_ms).unwrap_or(0).min(now_ms);
         Self { consumer, now_ms, idle_ms, given_ms: now_ms, times: None, just_id: false }
     }
 
-    /// Gives an entry to the consumer, and returns what it is told. `None`: it was given to another too lately.
+    /// Transfers a pending entry to the consumer, and returns its part of the reply. Returns `None` if it has not been idle long
+    /// enough.
     fn take(&self, pending: &mut Pending, entry: &Entry) -> Option<Reply> {
         if self.now_ms.saturating_sub(pending.given_ms) < self.idle_ms {
             return None;
@@ -111,13 +112,13 @@ fn no_group(key: &Bytes, group: &Bytes) -> CommandError {
     CommandError::Text(format!("NOGROUP No such key '{key}' or consumer group '{group}'"))
 }
 
-/// The same where the key is known to be there.
+/// Returns the NOGROUP error for a key that is known to exist.
 pub(super) fn no_such_group(key: &Bytes, group: &Bytes) -> CommandError {
     let (key, group) = (shown(Some(key)), shown(Some(group)));
     CommandError::Text(format!("NOGROUP No such consumer group '{group}' for key name '{key}'"))
 }
 
-/// A stream and its group of a name.
+/// Opens a stream and returns it with the index of the named group.
 async fn with_group<'a>(
     store: &'a Store<'a>,
     key: &'a Bytes,
@@ -131,9 +132,9 @@ async fn with_group<'a>(
 /// Options of XGROUP CREATE and SETID.
 #[derive(Default)]
 struct GroupOptions {
-    /// Make the stream if there is none.
+    /// Whether to create the stream if it does not exist (MKSTREAM).
     makes_stream: bool,
-    /// How many entries of the stream count as given; `None`: it is not known.
+    /// The group's entries-read counter (ENTRIESREAD), or `None` if it is unknown.
     read: Option<u64>,
 }
 
@@ -225,7 +226,7 @@ pub(crate) async fn xgroup(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
     Ok(reply)
 }
 
-/// Forgets a consumer and what it has not acknowledged, and tells how much that was.
+/// Deletes a consumer and its pending entries, and returns the number of those entries.
 async fn forget_consumer(stream: &mut Stream<'_>, group: usize, consumer: &Bytes) -> Result<usize, CommandError> {
     let mut own = Vec::new();
     let look = |id, pending: Pending| {
@@ -240,7 +241,8 @@ async fn forget_consumer(stream: &mut Stream<'_>, group: usize, consumer: &Bytes
     Ok(own.len())
 }
 
-/// `XREADGROUP GROUP group consumer [COUNT count] [BLOCK milliseconds] [NOACK] STREAMS key … id | > …`, without waiting.
+/// `XREADGROUP GROUP group consumer [COUNT count] [BLOCK milliseconds] [NOACK] STREAMS key … id | > …`: one attempt, without
+/// blocking.
 pub(crate) async fn xreadgroup(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let wanted = wanted(arguments, true)?;
     let (name, consumer) = wanted.group.ok_or(NO_GROUP)?;
@@ -259,7 +261,7 @@ pub(crate) async fn xreadgroup(store: &Store<'_>, arguments: &[Bytes]) -> Result
         if is_new || !entries.is_empty() {
             stream.save().await?;
         }
-        // Of what it was given before it is told even if that is nothing.
+        // When reading the consumer's history, the stream is included in the reply even if it has no entries.
         if *after != ">" || !entries.is_empty() {
             found.push((Reply::Bulk(key.clone()), Reply::Array(entries)));
         }
@@ -267,7 +269,8 @@ pub(crate) async fn xreadgroup(store: &Store<'_>, arguments: &[Bytes]) -> Result
     Ok(by_stream(found))
 }
 
-/// Whether XREADGROUP would find anything, make its consumer, or fail. `has_waited`: its consumer is known.
+/// Whether XREADGROUP would return anything, create its consumer, or fail. If `has_waited` is set, the consumer is assumed to
+/// exist.
 pub(crate) async fn has_new(
     store: &Store<'_>,
     arguments: &[Bytes],
@@ -292,7 +295,7 @@ pub(crate) async fn xack(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply
     let ids: Vec<EntryId> = arguments[3..].iter().map(|id| EntryId::parse(id, 0)).collect::<Result<_, _>>()?;
     let mut stream = Stream::open(store, &arguments[1]).await?;
     let Some(group) = stream.group(&arguments[2]) else { return Ok(Reply::Integer(0)) };
-    // What that reads is there for the next step.
+    // Prefetch the pages for the loop below.
     stream.pending(group, &ids).await?;
     let mut acknowledged = 0;
     for id in ids {
@@ -372,7 +375,7 @@ pub(crate) async fn xclaim(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
         match (option.to_ascii_lowercase().as_slice(), behind) {
             (b"force", _) => (force, rest) = (true, behind),
             (b"justid", _) => (claim.just_id, rest) = (true, behind),
-            // A time that cannot be is now.
+            // An invalid delivery time is replaced by the current time.
             (b"idle", [ms, ..]) => {
                 let ms = u64::try_from(number(ms, "ERR Invalid IDLE option argument for XCLAIM")?).ok();
                 claim.given_ms = ms.and_then(|ms| now_ms.checked_sub(ms)).unwrap_or(now_ms);
@@ -397,11 +400,11 @@ pub(crate) async fn xclaim(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
     let known = &mut stream.head.groups[group];
     known.last = known.last.max(last);
     let (entries, mut claimed) = (stream.find(&ids).await?, Vec::new());
-    // What that reads is there for the next steps.
+    // Prefetch the pages for the loop below.
     stream.pending(group, &ids).await?;
     for (id, entry) in ids.into_iter().zip(entries) {
         let Some(entry) = entry else {
-            // It was removed from the stream, and there is nothing left to do for it.
+            // The entry was deleted from the stream, so remove it from the pending entries list.
             stream.set_pending(group, id, None).await?;
             continue;
         };

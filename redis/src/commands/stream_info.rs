@@ -1,4 +1,4 @@
-//! XINFO: streams and who reads them.
+//! XINFO: information about streams, their groups and their consumers.
 
 use super::entry_id::EntryId;
 use super::store::Store;
@@ -11,7 +11,7 @@ use crate::protocol::reply::Reply;
 use crate::rdb::Entry;
 use bytes::Bytes;
 
-/// Most entries that `XINFO STREAM key FULL` tells of, and of each kind of pending ones, unless told otherwise.
+/// The default COUNT of `XINFO STREAM key FULL`, which limits the entries and each list of pending entries.
 const FULL_ENTRIES: usize = 10;
 
 /// `XINFO STREAM key [FULL [COUNT count]] | GROUPS key | CONSUMERS key group`
@@ -78,18 +78,18 @@ pub(crate) async fn xinfo(store: &Store<'_>, arguments: &[Bytes]) -> Result<Repl
     }
 }
 
-/// How many entries nobody was given of a group that was given those up to the last.
+/// Returns the lag of a group whose last delivered ID is `last`: the number of entries not yet delivered to it.
 async fn lag(stream: &mut Stream<'_>, last: EntryId) -> Result<u64, CommandError> {
     Ok(stream.len() - stream.up_to(last).await?)
 }
 
-/// A stream as XINFO tells of it; `full`: with so many entries, and who reads them.
+/// Builds the reply to XINFO STREAM. `full` is the COUNT of the FULL form, which includes entries, groups and consumers.
 async fn described(stream: &mut Stream<'_>, full: Option<usize>) -> Result<Reply, CommandError> {
     let length = stream.len();
     let first = stream.entries(0..1).await?.pop();
     let mut told = vec![
         (Reply::Word("length"), Reply::number(length)),
-        // Clients ask for what Redis tells of its own tree.
+        // Placeholders, because clients expect these statistics of Redis's radix tree.
         (Reply::Word("radix-tree-keys"), Reply::Integer(1)),
         (Reply::Word("radix-tree-nodes"), Reply::Integer(2)),
         (Reply::Word("last-generated-id"), Reply::Text(stream.head.last.to_string())),
@@ -121,7 +121,7 @@ async fn described(stream: &mut Stream<'_>, full: Option<usize>) -> Result<Reply
     Ok(Reply::Map(told))
 }
 
-/// All that there is to know of a group, with so many of the entries that were given.
+/// Describes a group for XINFO STREAM FULL, with at most `count` entries in each list of pending entries.
 async fn group_described(
     stream: &mut Stream<'_>,
     at: usize,

@@ -1,4 +1,4 @@
-//! XDELEX and XACKDEL: entries are removed with regard to the groups that have yet to deal with them.
+//! XDELEX and XACKDEL, which take consumer groups into account when they delete entries.
 
 use super::entry_id::EntryId;
 use super::store::{Store, positive};
@@ -7,14 +7,14 @@ use crate::protocol::error::CommandError;
 use crate::protocol::reply::Reply;
 use bytes::Bytes;
 
-/// What becomes of an entry that groups were given, or have yet to be.
+/// How a deletion treats an entry that consumer groups have not read or not acknowledged.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Groups {
-    /// They keep its number.
+    /// KEEPREF: the entry's ID stays in their pending entries lists.
     Keep,
-    /// They forget it, too.
+    /// DELREF: the entry's ID is also removed from their pending entries lists.
     Forget,
-    /// It stays until all of them have acknowledged it.
+    /// ACKED: the entry is deleted only if all groups have acknowledged it.
     Acknowledge,
 }
 
@@ -22,7 +22,7 @@ const ABSENT: i64 = -1;
 const REMOVED: i64 = 1;
 const AWAITED: i64 = 2;
 
-/// `[KEEPREF | DELREF | ACKED] IDS count id [id …]`, in any order.
+/// Parses `[KEEPREF | DELREF | ACKED] IDS count id [id …]`, in any order.
 fn parse(mut options: &[Bytes]) -> Result<(Groups, Vec<EntryId>), CommandError> {
     let (mut groups, mut ids) = (None, None);
     while let [option, rest @ ..] = options {

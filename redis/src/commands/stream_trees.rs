@@ -1,7 +1,7 @@
-//! A stream: its entries in one tree, and two for each group: what its consumers were given and have not acknowledged, and the consumers.
+//! The storage of a stream: one tree for its entries, and two for each group, with its pending entries and its consumers.
 //!
-//! Nodes of earlier levels look for consumers in the head. So they are moved there before a stream is stored, as long as there may be such
-//! nodes, and from there when it is read.
+//! Nodes at earlier data levels expect the consumers in the head. While such nodes may exist, the consumers are therefore moved
+//! into the head when a stream is saved, and back into trees when it is opened.
 
 use super::collection::Collection;
 use super::entry_id::EntryId;
@@ -18,47 +18,47 @@ use std::mem::take;
 use std::ops::Range;
 
 pub(super) const DAMAGED: CommandError = CommandError::Fixed("ERR the stream cannot be read");
-/// The tree of the entries. Those of the groups follow, two of each.
+/// The index of the tree of entries. It is followed by two trees for each group.
 const ENTRIES: usize = 0;
 
-/// The tree of what a group has not acknowledged.
+/// Returns the index of the tree with a group's pending entries.
 fn pending_of(group: usize) -> usize {
     1 + 2 * group
 }
 
-/// The tree of its consumers, by name.
+/// Returns the index of the tree with a group's consumers, which is ordered by name.
 fn consumers_of(group: usize) -> usize {
     2 + 2 * group
 }
 
-/// What is known of a stream besides its entries.
+/// The metadata of a stream.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Head {
-    /// Number of the last entry that was added.
+    /// The ID of the last entry that was added.
     #[prost(message, required, tag = "1")]
     pub(crate) last: EntryId,
     #[prost(message, repeated, tag = "2")]
     pub(crate) groups: Vec<Group>,
-    /// How many entries were ever added.
+    /// Total number of entries ever added.
     #[prost(uint64, tag = "3")]
     pub(crate) added: u64,
-    /// The highest number of those that were deleted. Earlier releases do not keep it.
+    /// The highest ID of any deleted entry. Earlier releases do not record it.
     #[prost(message, optional, tag = "4")]
     pub(crate) max_deleted: Option<EntryId>,
 }
 
-/// A group of consumers that share the entries.
+/// A consumer group.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Group {
     #[prost(bytes = "bytes", tag = "1")]
     pub(crate) name: Bytes,
-    /// The last entry that any of them was given.
+    /// The last delivered ID.
     #[prost(message, required, tag = "2")]
     pub(crate) last: EntryId,
-    /// Empty while they are in a tree of their own.
+    /// Empty while the consumers are in a separate tree.
     #[prost(message, repeated, tag = "3")]
     consumers: Vec<Consumer>,
-    /// How many entries were given to them, of all that were ever added; 0: that is not known yet.
+    /// The entries-read counter: how many of all entries ever added were delivered to the group. 0 means not yet known.
     #[prost(uint64, tag = "4")]
     pub(crate) read: u64,
 }
@@ -69,12 +69,12 @@ pub(crate) struct Consumer {
     pub(crate) name: Bytes,
     #[prost(uint64, tag = "2")]
     pub(crate) seen_ms: u64,
-    /// How many entries it has not acknowledged.
+    /// Number of the consumer's pending entries.
     #[prost(uint64, tag = "3")]
     pub(crate) pending: u64,
 }
 
-/// An entry that was given and not acknowledged.
+/// A pending entry: one that was delivered but not yet acknowledged.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Pending {
     #[prost(bytes = "bytes", tag = "1")]
@@ -128,18 +128,18 @@ fn read_consumer(stored: collections::Entry) -> Result<Consumer, CommandError> {
 }
 
 impl Group {
-    /// One without consumers.
+    /// Creates a group without consumers.
     pub(crate) fn new(name: Bytes, last: EntryId, read: u64) -> Self {
         Self { name, last, consumers: Vec::new(), read }
     }
 
-    /// How many entries were given to them, as XINFO tells it.
+    /// Returns the `entries-read` value for XINFO.
     pub(crate) fn read_reply(&self) -> Reply {
         if self.read == 0 { Reply::Null } else { Reply::number(self.read) }
     }
 }
 
-/// A stream that a command works on.
+/// A stream opened by a command.
 pub(crate) struct Stream<'a> {
     store: &'a Store<'a>,
     collection: Collection<'a>,
@@ -147,26 +147,26 @@ pub(crate) struct Stream<'a> {
 }
 
 impl<'a> Stream<'a> {
-    /// The stream of a key; an empty one if there is none.
+    /// Opens the stream at a key, or an empty one if the key does not exist.
     pub(crate) async fn open(store: &'a Store<'a>, key: &'a Bytes) -> Result<Self, CommandError> {
         Self::of(store, key, &store.read(key).await?)
     }
 
-    /// The same of a key that was read.
+    /// Opens the stream at a key that has already been read.
     pub(crate) fn of(store: &'a Store<'a>, key: &'a Bytes, found: &Found) -> Result<Self, CommandError> {
         let collection = Collection::of(store, key, Kind::Stream, found)?;
         let head = Head::decode(collection.rest()).map_err(|_| DAMAGED)?;
         Ok(Self { store, collection, head }.with_consumer_trees())
     }
 
-    /// One that holds this, to take the place of whatever the key holds.
+    /// Creates a stream with this content. Saving it replaces the key's current value.
     pub(crate) fn filled(store: &'a Store<'a>, key: &'a Bytes, stream: rdb::Stream) -> Self {
         let (trees, head) = trees(stream);
         let collection = Collection::filled(store, key, Kind::Stream, trees);
         Self { store, collection, head }.with_consumer_trees()
     }
 
-    /// The same with each group's consumers in a tree, if they are in the head.
+    /// Moves each group's consumers into a tree, if they are in the head.
     fn with_consumer_trees(mut self) -> Self {
         let groups = self.head.groups.len();
         if self.collection.trees().len() == pending_of(groups) {
@@ -180,7 +180,7 @@ impl<'a> Stream<'a> {
         self
     }
 
-    /// Moves the consumers to where nodes of earlier levels look for them.
+    /// Moves the consumers into the head, where nodes at earlier data levels expect them.
     async fn put_consumers_into_head(&mut self) -> Result<(), CommandError> {
         for group in (0..self.head.groups.len()).rev() {
             self.head.groups[group].consumers = self.consumers(group).await?;
@@ -189,7 +189,7 @@ impl<'a> Stream<'a> {
         Ok(())
     }
 
-    /// Whether there is such a key.
+    /// Whether the key exists.
     pub(crate) fn is_there(&self) -> bool {
         self.collection.is_there
     }
@@ -202,25 +202,25 @@ impl<'a> Stream<'a> {
         self.collection.save().await
     }
 
-    /// How many entries it has.
+    /// Returns the number of entries.
     pub(crate) fn len(&self) -> u64 {
         self.collection.len()
     }
 
-    /// Adds an entry behind all others.
+    /// Appends an entry.
     pub(crate) async fn push(&mut self, entry: &Entry) -> Result<(), CommandError> {
         let stored = stored_entry(entry);
         (self.head.last, self.head.added) = (entry.id, self.head.added + 1);
         self.collection.with(ENTRIES, |entries| entries.push(&stored)).await
     }
 
-    /// How many entries come before one of this number.
+    /// Returns the number of entries with IDs less than `id`.
     pub(crate) async fn rank(&mut self, id: EntryId) -> Result<u64, CommandError> {
         let key = key_of(id);
         Ok(self.collection.with(ENTRIES, |entries| entries.rank(&key)).await?.0)
     }
 
-    /// How many entries there are up to this number.
+    /// Returns the number of entries with IDs less than or equal to `id`.
     pub(crate) async fn up_to(&mut self, id: EntryId) -> Result<u64, CommandError> {
         match id.next() {
             Some(next) => self.rank(next).await,
@@ -228,25 +228,25 @@ impl<'a> Stream<'a> {
         }
     }
 
-    /// The places of the entries from one number to another, both included.
+    /// Returns the range of indexes of the entries from `first` to `last`, inclusive.
     pub(crate) async fn between(&mut self, first: EntryId, last: EntryId) -> Result<Range<u64>, CommandError> {
         let (start, end) = (self.rank(first).await?, self.up_to(last).await?);
         Ok(start..end.max(start))
     }
 
-    /// The entries in a range of places.
+    /// Returns the entries in a range of indexes.
     pub(crate) async fn entries(&mut self, places: Range<u64>) -> Result<Vec<Entry>, CommandError> {
         self.collection.entries(ENTRIES, places).await?.into_iter().map(read_entry).collect()
     }
 
-    /// The entries of these numbers.
+    /// Looks up entries by ID.
     pub(crate) async fn find(&mut self, ids: &[EntryId]) -> Result<Vec<Option<Entry>>, CommandError> {
         let keys: Vec<Bytes> = ids.iter().map(|&id| key_of(id)).collect();
         let found = self.collection.each(ENTRIES, &keys, |entries, key| entries.find(key)).await?;
         found.into_iter().map(|entry| entry.map(read_entry).transpose()).collect()
     }
 
-    /// Removes entries, and tells how many there were. The numbers may be in any order, and any number of times each.
+    /// Removes entries, and returns how many existed. The IDs may be unordered and repeated.
     pub(crate) async fn remove(&mut self, ids: &[EntryId]) -> Result<u64, CommandError> {
         let keys: Vec<Bytes> = ids.iter().map(|&id| key_of(id)).collect();
         let removed = self.collection.each(ENTRIES, &keys, |entries, key| entries.take(key)).await?;
@@ -255,12 +255,12 @@ impl<'a> Stream<'a> {
         Ok(removed.iter().flatten().count() as u64)
     }
 
-    /// Removes the first entries.
+    /// Removes the oldest `count` entries.
     pub(crate) async fn trim(&mut self, count: u64) -> Result<(), CommandError> {
         self.collection.with(ENTRIES, |entries| entries.remove(0..count)).await
     }
 
-    /// The place of a group among the others.
+    /// Returns the index of the group with this name.
     pub(crate) fn group(&self, name: &Bytes) -> Option<usize> {
         self.head.groups.iter().position(|group| group.name == *name)
     }
@@ -277,17 +277,17 @@ impl<'a> Stream<'a> {
         self.collection.remove_tree(pending_of(group)).await
     }
 
-    /// How many consumers a group has.
+    /// Returns the number of consumers in a group.
     pub(crate) fn consumer_count(&self, group: usize) -> u64 {
         self.collection.trees()[consumers_of(group)].len()
     }
 
-    /// The consumers of a group, by name.
+    /// Returns the consumers of a group, sorted by name.
     pub(crate) async fn consumers(&mut self, group: usize) -> Result<Vec<Consumer>, CommandError> {
         self.collection.entries(consumers_of(group), 0..u64::MAX).await?.into_iter().map(read_consumer).collect()
     }
 
-    /// A consumer of a group.
+    /// Looks up a consumer of a group by name.
     pub(crate) async fn consumer(&mut self, group: usize, name: &Bytes) -> Result<Option<Consumer>, CommandError> {
         let found = self.collection.with(consumers_of(group), |consumers| consumers.find(name)).await?;
         found.map(read_consumer).transpose()
@@ -298,7 +298,7 @@ impl<'a> Stream<'a> {
         self.collection.with(consumers_of(group), |consumers| consumers.set(&stored)).await.map(drop)
     }
 
-    /// Notes that a consumer was active. Returns whether it is new.
+    /// Updates a consumer's seen time, creating the consumer if necessary. Returns whether it is new.
     pub(crate) async fn see(&mut self, group: usize, name: &Bytes, now_ms: u64) -> Result<bool, CommandError> {
         let known = self.consumer(group, name).await?;
         let is_new = known.is_none();
@@ -310,7 +310,7 @@ impl<'a> Stream<'a> {
         Ok(is_new)
     }
 
-    /// Forgets a consumer, which has nothing that is not acknowledged.
+    /// Deletes a consumer, which must have no pending entries.
     pub(crate) async fn forget_consumer(&mut self, group: usize, name: &Bytes) -> Result<(), CommandError> {
         if self.collection.with(consumers_of(group), |consumers| consumers.take(name)).await?.is_some() {
             self.collection.tell("xgroup-delconsumer");
@@ -318,19 +318,19 @@ impl<'a> Stream<'a> {
         Ok(())
     }
 
-    /// Counts what a consumer has not acknowledged.
+    /// Adds `more` to a consumer's count of pending entries.
     async fn count_pending(&mut self, group: usize, name: &Bytes, more: i64) -> Result<(), CommandError> {
         let Some(mut consumer) = self.consumer(group, name).await? else { return Ok(()) };
         consumer.pending = consumer.pending.saturating_add_signed(more);
         self.set_consumer(group, &consumer).await
     }
 
-    /// How many entries a group has not acknowledged.
+    /// Returns the number of a group's pending entries.
     pub(crate) fn pending_count(&self, group: usize) -> u64 {
         self.collection.trees()[pending_of(group)].len()
     }
 
-    /// Looks at what a group has not acknowledged, from one number on, until `look` returns `false`.
+    /// Calls `look` for each of a group's pending entries, starting at the ID `from`, until it returns `false`.
     pub(crate) async fn look_at_pending(
         &mut self,
         group: usize,
@@ -343,7 +343,7 @@ impl<'a> Stream<'a> {
         self.collection.walk(tree, start..u64::MAX, false, look).await
     }
 
-    /// What a group has not acknowledged in a place.
+    /// Returns a group's pending entry at an index.
     pub(crate) async fn pending_at(
         &mut self,
         group: usize,
@@ -353,7 +353,7 @@ impl<'a> Stream<'a> {
         pending.map(read_pending).transpose()
     }
 
-    /// Who has these entries.
+    /// Looks up a group's pending entries by ID.
     pub(crate) async fn pending(
         &mut self,
         group: usize,
@@ -365,7 +365,8 @@ impl<'a> Stream<'a> {
         found.into_iter().map(|stored| stored.map(pending).transpose()).collect()
     }
 
-    /// Notes who has an entry; `None`: it is acknowledged, or there is nothing left to do for it. Returns whether a consumer had it.
+    /// Adds or replaces a pending entry. `None` removes it, because it was acknowledged or deleted. Returns whether it was
+    /// pending before.
     pub(crate) async fn set_pending(
         &mut self,
         group: usize,
@@ -390,7 +391,7 @@ impl<'a> Stream<'a> {
         Ok(had.is_some())
     }
 
-    /// All that is in it.
+    /// Returns the whole stream in its RDB representation.
     pub(crate) async fn whole(&mut self) -> Result<rdb::Stream, CommandError> {
         let (mut trees, mut head) =
             (vec![self.collection.entries(ENTRIES, 0..u64::MAX).await?], self.head.clone());
@@ -402,7 +403,7 @@ impl<'a> Stream<'a> {
     }
 }
 
-/// A stream with these entries in its trees, of which each group has one: its consumers are in the head.
+/// Assembles a stream from the entries of its trees. Each group must have only one tree, with its consumers in the head.
 pub(super) fn whole(trees: Vec<Vec<collections::Entry>>, head: &Head) -> Result<rdb::Stream, CommandError> {
     let mut trees = trees.into_iter();
     let entries = trees.next().unwrap_or_default().into_iter().map(read_entry).collect::<Result<_, _>>()?;
@@ -429,7 +430,7 @@ pub(super) fn whole(trees: Vec<Vec<collections::Entry>>, head: &Head) -> Result<
     Ok(rdb::Stream { entries, last: head.last, groups, added: head.added, max_deleted })
 }
 
-/// The entries of each such tree of a stream, and its head.
+/// Splits a stream into the entries of its trees and its head. The inverse of `whole`.
 pub(super) fn trees(stream: rdb::Stream) -> (Vec<Vec<collections::Entry>>, Head) {
     let max_deleted = Some(stream.max_deleted);
     let mut head = Head { last: stream.last, max_deleted, added: stream.added, groups: Vec::new() };

@@ -17,15 +17,15 @@ impl Entry {
     }
 }
 
-/// What entries are removed to make room for others.
+/// The trimming strategy: MAXLEN or MINID.
 enum Trim {
     Length(u64),
     Before(EntryId),
 }
 
 impl Trim {
-    /// `MAXLEN | MINID [= | ~] threshold [LIMIT count]`. What may be removed later in Redis is removed at once. The second
-    /// is what comes behind it.
+    /// Parses `MAXLEN | MINID [= | ~] threshold [LIMIT count]`, and also returns the remaining arguments. Unlike in Redis,
+    /// trimming is exact even with `~`.
     fn parse(options: &[Bytes]) -> Result<(Self, &[Bytes]), CommandError> {
         let [kind, rest @ ..] = options else { return Err(CommandError::Syntax) };
         let (about, rest) = match rest {
@@ -112,7 +112,7 @@ pub(crate) async fn xadd(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply
     Ok(Reply::Text(id.to_string()))
 }
 
-/// The number of a new entry: `*`, `MS-*`, or one that the client chooses.
+/// Returns the ID for a new entry from the argument, which is `*`, `MS-*` or an explicit ID.
 fn new_id(text: &Bytes, last: EntryId, now_ms: u64) -> Result<EntryId, CommandError> {
     let exhausted =
         CommandError::Fixed("ERR The stream has exhausted the last possible ID, unable to add more items");
@@ -218,7 +218,7 @@ pub(crate) async fn xsetid(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
     Ok(Reply::OK)
 }
 
-/// An end of a range: `-`, `+`, a number, or `(` and a number that is left out.
+/// Parses a bound of a range: `-`, `+`, an ID, or an ID prefixed with `(` to exclude it.
 pub(crate) fn bound(text: &Bytes, is_start: bool) -> Result<EntryId, CommandError> {
     match &text[..] {
         b"-" => Ok(EntryId::MIN),
@@ -261,25 +261,26 @@ pub(crate) async fn xrange(store: &Store<'_>, arguments: &[Bytes], reverse: bool
     Ok(Reply::Array(entries))
 }
 
-/// What XREAD and XREADGROUP are asked for.
+/// The parsed arguments of XREAD and XREADGROUP.
 pub(crate) struct Wanted<'a> {
-    /// Names of the group and of its consumer, if any are given.
+    /// The names of the group and the consumer, if given.
     pub(crate) group: Option<(&'a Bytes, &'a Bytes)>,
     pub(crate) count: u64,
-    /// How long to wait; zero: until there is something. `None`: not at all.
+    /// The BLOCK timeout. Zero blocks indefinitely, and `None` does not block.
     pub(crate) timeout: Option<Duration>,
     pub(crate) no_ack: bool,
     pub(crate) streams: &'a [Bytes],
     pub(crate) ids: &'a [Bytes],
-    /// Place of the first of them among the arguments.
+    /// Index of the first ID among the command's arguments.
     pub(crate) ids_from: usize,
 }
 
-/// Where the [table](crate::catalogue::table) begins to look for the word STREAMS in an XREADGROUP: behind the group and the consumer,
-/// which usually come first.
+/// The index at which the [table](crate::catalogue::table) starts to search an XREADGROUP for the keyword STREAMS. It skips the
+/// group and consumer names, which usually come first.
 const GROUP_OPTIONS: usize = 4;
 
-/// Options of XREAD and XREADGROUP: `[GROUP group consumer] [COUNT count] [BLOCK milliseconds] [NOACK] STREAMS key … id …`
+/// Parses the arguments of XREAD and XREADGROUP: `[GROUP group consumer] [COUNT count] [BLOCK milliseconds] [NOACK] STREAMS key …
+/// id …`
 pub(crate) fn wanted(arguments: &[Bytes], in_group: bool) -> Result<Wanted<'_>, CommandError> {
     let (mut group, mut count, mut timeout, mut no_ack) = (None, u64::MAX, None, false);
     let mut at = 1;
@@ -331,7 +332,7 @@ pub(crate) fn wanted(arguments: &[Bytes], in_group: bool) -> Result<Wanted<'_>, 
                          an empty result set.",
                     ));
                 }
-                // By a group or consumer of that name, the table would find other keys.
+                // Reject a group or consumer named STREAMS in this position, because the table would identify the wrong keys.
                 let is_streams = |word: &Bytes| word.eq_ignore_ascii_case(b"streams");
                 if in_group && arguments.iter().take(at).skip(GROUP_OPTIONS).any(is_streams) {
                     return Err(CommandError::Syntax);
@@ -345,7 +346,7 @@ pub(crate) fn wanted(arguments: &[Bytes], in_group: bool) -> Result<Wanted<'_>, 
     Err(CommandError::Syntax)
 }
 
-/// `XREAD …`, without waiting.
+/// `XREAD …`: one attempt, without blocking.
 pub(crate) async fn xread(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let wanted = wanted(arguments, false)?;
     let bytes_max = store.limits().connection_reply_bytes_max;
@@ -353,7 +354,7 @@ pub(crate) async fn xread(store: &Store<'_>, arguments: &[Bytes]) -> Result<Repl
     for (key, after) in wanted.streams.iter().zip(wanted.ids) {
         let mut stream = Stream::open(store, key).await?;
         let start = match &after[..] {
-            // Only what comes later is wanted; what waits has replaced it.
+            // `$` selects only future entries. A blocking read has already replaced it with an ID.
             b"$" => stream.len(),
             // The last entry.
             b"+" => stream.len().saturating_sub(1),
@@ -372,13 +373,12 @@ pub(crate) async fn xread(store: &Store<'_>, arguments: &[Bytes]) -> Result<Repl
     Ok(by_stream(found))
 }
 
-/// Streams with what was found in them: in RESP2 pairs as arrays.
+/// Builds the reply from the streams and their entries. In RESP2, each pair is an array.
 pub(crate) fn by_stream(found: Vec<(Reply, Reply)>) -> Reply {
     if found.is_empty() { Reply::NullArray } else { Reply::Streams(found) }
 }
 
-/// Arguments for a command that waits for later entries: `$` is replaced by the last one there is now, and `+` by the number before
-/// that.
+/// Prepares the arguments of a blocking XREAD: replaces `$` with the stream's current last ID, and `+` with its predecessor.
 pub(crate) async fn from_now_on(store: &Store<'_>, mut arguments: Vec<Bytes>) -> Result<Vec<Bytes>, CommandError> {
     let wanted = wanted(&arguments, false)?;
     let mut ids = Vec::new();
@@ -400,9 +400,9 @@ mod tests {
     use super::*;
     use crate::catalogue::table::Spec;
 
-    /// What a user may read is decided by the keys of the table.
+    /// ACL checks use the keys that the table identifies, so these must be the streams that are read.
     #[test]
-    fn streams_are_the_keys_that_the_table_finds() {
+    fn parsed_streams_match_the_keys_in_the_command_table() {
         for (line, is_read) in [
             ("xreadgroup group streams streams streams a b > >", true),
             ("xreadgroup count 1 noack group g c streams a b > >", true),

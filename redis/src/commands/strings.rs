@@ -10,12 +10,13 @@ use crate::protocol::reply::Reply;
 use bytes::Bytes;
 use dynamo::object::{Change, Expiry};
 
-/// `GET key` in a transaction or a script. Else a connection answers it: `try_get` and `get_all` in `connection/execute.rs`.
+/// `GET key` in a transaction or script. Otherwise the connection handles it directly: see `try_get` and `get_all` in
+/// `connection/execute.rs`.
 pub(crate) async fn get(store: &Store<'_>, key: &Bytes) -> Result<Reply, CommandError> {
     Ok(store.string(key).await?.map_or(Reply::Null, Reply::Bulk))
 }
 
-/// `MGET key [key …]`: each read for itself; one that cannot be read fails the command. What is no string is nothing.
+/// `MGET key [key …]`: reads each key independently, and fails if any read fails. Keys of other data types yield nil.
 pub(crate) async fn mget(store: &Store<'_>, keys: &[Bytes]) -> Result<Reply, CommandError> {
     let bytes_max = store.limits().connection_reply_bytes_max;
     let (mut replies, mut bytes) = (vec![Reply::Null; keys.len()], 0);
@@ -30,7 +31,7 @@ pub(crate) async fn mget(store: &Store<'_>, keys: &[Bytes]) -> Result<Reply, Com
     Ok(Reply::Array(replies))
 }
 
-/// `MSET key value [key value …]`: each written for itself. When one fails, others may have been written.
+/// `MSET key value [key value …]`: writes each key independently. If one write fails, others may have succeeded.
 pub(crate) async fn mset(store: &Store<'_>, pairs: &[Bytes]) -> Result<Reply, CommandError> {
     if !pairs.len().is_multiple_of(2) {
         return Err(CommandError::Arity(String::from("mset")));
@@ -56,7 +57,7 @@ pub(crate) async fn strlen(store: &Store<'_>, key: &Bytes) -> Result<Reply, Comm
 pub(crate) async fn append(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let (key, bytes) = (&arguments[1], arguments[2].clone());
     if bytes.is_empty() {
-        // To append nothing is no change, but afterwards there is such a key.
+        // Appending an empty string changes nothing in the store, but must still create the key.
         setnx(store, &[Bytes::new(), key.clone(), Bytes::new()]).await?;
     }
     Ok(Reply::Integer(store.number(key, Change::Append(bytes)).await?))
@@ -85,7 +86,7 @@ mod tests {
     use bytes::Bytes;
 
     #[test]
-    fn parts_as_redis_cuts_them() {
+    fn getrange_matches_redis() {
         let value = Bytes::from_static(b"This is a string");
         for (start, end, expected) in [
             (0, 3, "This"),

@@ -1,7 +1,7 @@
-//! EXPIRE and its forms, TTL and its forms, PERSIST, GETEX.
+//! EXPIRE, TTL and their variants, PERSIST, GETEX.
 //!
-//! Changing when a key expires is one step at the replica that coordinates it. The value keeps the time it was written
-//! at, so a write that comes at the same time elsewhere wins: as if the expiry had been changed just before it.
+//! An expiry time is changed atomically. The value keeps its original timestamp, so a concurrent write elsewhere wins, as if the
+//! expiry time had been changed just before that write.
 
 use super::store::Store;
 use crate::protocol::error::{CommandError, shown};
@@ -10,7 +10,7 @@ use crate::protocol::reply::Reply;
 use bytes::Bytes;
 use dynamo::object::{Change, ExpiryCondition, Outcome, Visible};
 
-/// Unit of a time.
+/// The unit of a time argument.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Unit {
     /// As in EXPIRE.
@@ -19,7 +19,7 @@ pub(crate) enum Unit {
     Milliseconds,
 }
 
-/// Where a time counts from.
+/// Whether a time argument is relative or absolute.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum From {
     /// As in EXPIRE.
@@ -28,7 +28,7 @@ pub(crate) enum From {
     Epoch,
 }
 
-/// The moment that a number names, in milliseconds since 1970. It may be before that.
+/// Converts a time argument to milliseconds since 1970. The result may be negative.
 pub(super) fn moment(
     command: &'static str,
     number: i64,
@@ -40,7 +40,7 @@ pub(super) fn moment(
     at_ms.ok_or(CommandError::ExpireTime(command))
 }
 
-/// The same for a value that is written with it, which needs a number above zero.
+/// Converts a time argument to milliseconds since 1970, for commands such as SET that require a positive argument.
 pub(super) fn expires_at(
     command: &'static str,
     number: i64,
@@ -51,7 +51,7 @@ pub(super) fn expires_at(
     at_ms.filter(|_| number > 0).ok_or(CommandError::ExpireTime(command))
 }
 
-/// How the number behind an option such as EX is to be read.
+/// Returns the unit and origin of the time that follows an option such as EX.
 pub(super) fn time_option(word: &[u8]) -> Option<(Unit, From)> {
     match word {
         b"ex" => Some((Unit::Seconds, From::Now)),
@@ -62,7 +62,7 @@ pub(super) fn time_option(word: &[u8]) -> Option<(Unit, From)> {
     }
 }
 
-/// `EXPIRE key time [NX | XX | GT | LT]` and its forms. A time that is past deletes the key.
+/// `EXPIRE key time [NX | XX | GT | LT]` and its variants. A time in the past deletes the key.
 pub(crate) async fn expire(
     store: &Store<'_>,
     command: &'static str,
@@ -127,14 +127,14 @@ pub(crate) async fn getex(store: &Store<'_>, arguments: &[Bytes]) -> Result<Repl
     }
 }
 
-/// `TTL key`: -1: it never expires; -2: there is no such key.
+/// `TTL key`: replies with -1 if the key has no expiry time, and -2 if it does not exist.
 pub(crate) async fn left(store: &Store<'_>, key: &Bytes, unit: Unit) -> Result<Reply, CommandError> {
     let found = store.read(key).await?;
     let now_ms = store.now_ms();
     Ok(told(found.visible(), |at_ms| unit.rounded(at_ms.saturating_sub(now_ms))))
 }
 
-/// `EXPIRETIME key`: -1: it never expires; -2: there is no such key.
+/// `EXPIRETIME key`: replies with -1 if the key has no expiry time, and -2 if it does not exist.
 pub(crate) async fn expiry(store: &Store<'_>, key: &Bytes, unit: Unit) -> Result<Reply, CommandError> {
     Ok(told(store.read(key).await?.visible(), |at_ms| unit.rounded(at_ms)))
 }
@@ -147,7 +147,7 @@ impl Unit {
         }
     }
 
-    /// A time in this unit, to the nearest.
+    /// Converts milliseconds to this unit, rounding to the nearest integer.
     fn rounded(self, time_ms: u64) -> i64 {
         let time = match self {
             Self::Seconds => time_ms.saturating_add(500) / 1000,
