@@ -1,13 +1,13 @@
-//! Keys of entries that have no order for clients: a hash comes first, so that a number says where a scan is to go on, whatever
-//! has come and gone since.
+//! Entry keys for unordered collections. Each key starts with a hash of the name, so that an integer cursor identifies where a
+//! scan resumes, regardless of insertions and deletions in the meantime.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Of the hash. Clients read cursors as floating point, too, which keeps no more than 53 bits.
+/// Length of the hash prefix. Some clients parse cursors as floating-point numbers, which have only 53 bits of precision.
 const HASH_BYTES: usize = 6;
 
-/// The key of a member or a field.
+/// Returns the entry key of a member or field: its hash followed by its name.
 pub(crate) fn hash_prefixed(name: &[u8]) -> Bytes {
     let mut key = BytesMut::with_capacity(HASH_BYTES + name.len());
     key.put_uint(xxh3_64(name) >> (64 - 8 * HASH_BYTES), HASH_BYTES);
@@ -15,17 +15,17 @@ pub(crate) fn hash_prefixed(name: &[u8]) -> Bytes {
     key.freeze()
 }
 
-/// The member or the field of a key.
+/// Returns the member or field name in an entry key.
 pub(crate) fn name_of(key: &Bytes) -> Bytes {
     key.slice(HASH_BYTES.min(key.len())..)
 }
 
-/// The cursor by which a scan goes on with a key and all that have the same hash.
+/// Returns the cursor that resumes a scan at the first entry with the same hash as this key.
 pub(crate) fn cursor_of(key: &[u8]) -> u64 {
     key.iter().take(HASH_BYTES).fold(0, |cursor, &byte| cursor << 8 | u64::from(byte))
 }
 
-/// The first of the keys from a cursor on, or less.
+/// Returns a lower bound for the keys that a scan from this cursor returns.
 pub(crate) fn first_from(cursor: u64) -> Bytes {
     let mut key = BytesMut::new();
     key.put_uint(cursor.min((1 << (8 * HASH_BYTES)) - 1), HASH_BYTES);
@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cursor_goes_on_with_its_key() {
+    fn cursor_resumes_at_its_key() {
         for name in [&b""[..], b"a", b"member-1", &[0xff; 100]] {
             let key = hash_prefixed(name);
             assert_eq!(name_of(&key), name);

@@ -1,27 +1,27 @@
-//! What the object of a collection's key holds.
+//! The head of a collection, which is stored in the object of the collection's key.
 
 use bytes::Bytes;
 use dynamo::object::{Object, Payload, tree_of};
 use prost::Message;
 
-/// The first pages of a collection, and how the others are named.
+/// The root pages of a collection, and the numbers from which the keys of its other pages are derived.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Head {
-    /// By which its pages are told from others; zero: it has none.
+    /// Distinguishes this collection's pages from those of other collections. Zero if it has only root pages.
     #[prost(fixed64, tag = "1")]
     pub(crate) id: u64,
-    /// Of the next new page.
+    /// The number to assign to the next new page.
     #[prost(uint64, tag = "2")]
     pub(crate) next_number: u64,
-    /// The first page of each tree.
+    /// The root page of each tree.
     #[prost(bytes = "bytes", repeated, tag = "3")]
     pub(crate) roots: Vec<Bytes>,
-    /// What a kind keeps besides.
+    /// Additional metadata, specific to the data type.
     #[prost(bytes = "bytes", tag = "4")]
     pub(crate) rest: Bytes,
 }
 
-/// The collections of which an object names pages: each of its siblings may be one.
+/// Returns the IDs of the collections whose pages an object references. Each of its siblings may be such a collection.
 pub fn named_by(object: &Object) -> impl Iterator<Item = u64> + '_ {
     let trees = object.siblings().filter_map(|(_, value)| match &value.payload {
         Payload::Bytes(value) => tree_of(value),

@@ -1,7 +1,7 @@
-//! Collections of any size: a tree of pages, each of which is stored under a key of its own.
+//! Collections of any size, stored as trees of pages with a separate key for each page.
 //!
-//! A small collection is one page, within the object of its key. A larger one has its other pages under hidden keys of the
-//! same hash slot. Nothing here reads or writes them: a tree says which pages it needs, and is given them.
+//! A small collection is a single page inside the object of its key. A larger one stores its other pages under hidden keys in the
+//! same hash slot. This module does no I/O: a tree reports which pages it needs, and the caller supplies them.
 
 mod hash_prefixed;
 mod head;

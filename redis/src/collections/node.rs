@@ -1,4 +1,4 @@
-//! A page in memory: entries in their order, or the pages that are below it.
+//! A B+tree page in memory: either a leaf with ordered entries, or an inner page with references to its children.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::{decode_length_delimiter, encode_length_delimiter, length_delimiter_len};
@@ -8,43 +8,44 @@ use xxhash_rust::xxh3::xxh3_64;
 
 /// A larger page is split, unless it has a single entry. The size is not part of the format.
 const PAGE_BYTES_MAX: usize = 4 << 10;
-/// The limit after an insertion in the middle of a page, which rewrites all of it. Pages of lists and streams grow at an end and stay large,
-/// because a trim can free only a limited number of pages.
+/// The size limit after an insertion in the middle of a page, which rewrites the whole page. Pages of lists and streams grow at
+/// one end and stay large, because a trim can free only a limited number of pages.
 pub(super) const SMALL_PAGE_BYTES_MAX: usize = 2 << 10;
-/// A page above others is split only if it has so many of them: their keys can be long, and a tree that splits in ones never ends.
+/// Minimum number of children for an inner page to be split. Separator keys can be long, and if pages were split down to one
+/// child each, the tree would gain levels without bound.
 const CHILDREN_MIN: usize = 4;
-/// What an entry takes, about.
+/// Estimated size of an entry, for preallocation.
 const ENTRY_BYTES: usize = 32;
 
-/// What a collection holds, one after the other.
+/// An element of a collection.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Entry {
-    /// By which entries are in order, each once; of a list empty.
+    /// The sort key, unique within the tree. Empty in lists, whose entries are ordered only by position.
     pub(crate) key: Bytes,
-    /// What belongs to it.
+    /// The value associated with the key.
     pub(crate) value: Bytes,
 }
 
-/// A page, as the one above it names it.
+/// A parent's reference to a child page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Page {
-    /// Its number within the collection.
+    /// The page number, unique within the collection.
     pub(crate) number: u64,
-    /// Of its content.
+    /// The hash of the page's content.
     pub(crate) hash: u64,
 }
 
-/// Pages that a tree needs to go on. They are to be [given](super::Tree::give) to it; then the same can be asked of it again.
+/// The pages that a tree operation needs. The caller must [supply](super::Tree::give) them and then retry the operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Missing(pub(crate) Vec<Page>);
 
-/// Pages that were given to a tree, and not yet looked into.
+/// Pages that were supplied to a tree but are not yet attached to their parents, by page number.
 pub(super) type Pages = HashMap<u64, Node>;
 
 /// A page.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Node {
-    /// Of all that is in it.
+    /// Total encoded size of the items.
     bytes: usize,
     items: Items,
 }
@@ -53,7 +54,7 @@ pub(super) struct Node {
 enum Items {
     /// Entries in ascending order.
     Leaf(Vec<Entry>),
-    /// Pages in ascending order, and how many levels there are below this one.
+    /// The number of levels below this page, and its children in ascending order.
     Inner(u8, Vec<Child>),
 }
 
@@ -68,28 +69,29 @@ fn delimited(bytes: &Bytes) -> usize {
 }
 
 impl Entry {
-    /// Bytes that it takes in a page.
+    /// Returns the entry's encoded size in bytes.
     fn size(&self) -> usize {
         delimited(&self.key) + delimited(&self.value)
     }
 }
 
-/// A page below another.
+/// A child of an inner page.
 #[derive(Clone, Debug)]
 pub(super) struct Child {
     page: Page,
-    /// How many entries it holds, with those below it.
+    /// Number of entries in this subtree.
     pub(super) count: u64,
-    /// No key in it is lower, and all before it are. Of the first child it says nothing.
+    /// The separator key: keys in this subtree are at least this, and keys in earlier subtrees are lower. Meaningless for the
+    /// first child.
     least: Bytes,
-    /// What was read or changed of it.
+    /// The child's content, if it has been loaded or modified.
     node: Option<Box<Node>>,
-    /// Whether it has to be written.
+    /// Whether the child is dirty and must be written.
     is_changed: bool,
 }
 
 impl Child {
-    /// Bytes that it takes in the page above it.
+    /// Returns the encoded size of this reference in the parent page, in bytes.
     fn size(&self) -> usize {
         24 + delimited(&self.least)
     }
@@ -108,7 +110,7 @@ impl Child {
 }
 
 impl Node {
-    /// A page with these entries, in ascending order.
+    /// Creates a leaf from entries in ascending order.
     pub(super) fn leaf(entries: Vec<Entry>) -> Self {
         Self { bytes: entries.iter().map(Entry::size).sum(), items: Items::Leaf(entries) }
     }
@@ -117,7 +119,7 @@ impl Node {
         Self { bytes: children.iter().map(Child::size).sum(), items: Items::Inner(level, children) }
     }
 
-    /// Its entries; `None`: it has pages below it.
+    /// Returns the entries of a leaf, or `None` for an inner page.
     pub(super) fn entries(self) -> Option<Vec<Entry>> {
         if let Items::Leaf(entries) = self.items { Some(entries) } else { None }
     }
@@ -126,7 +128,7 @@ impl Node {
         matches!(self.items, Items::Leaf(_))
     }
 
-    /// How many entries it holds, with those below it.
+    /// Returns the number of entries in this subtree.
     pub(super) fn count(&self) -> u64 {
         match &self.items {
             Items::Leaf(entries) => entries.len() as u64,
@@ -134,7 +136,7 @@ impl Node {
         }
     }
 
-    /// How many entries have lower keys, and whether there is one with this key.
+    /// Returns the number of entries with lower keys, and whether this key exists.
     pub(super) fn rank(&mut self, key: &[u8], pages: &mut Pages) -> Result<(u64, bool), Missing> {
         match &mut self.items {
             Items::Leaf(entries) => {
@@ -150,8 +152,8 @@ impl Node {
         }
     }
 
-    /// Makes sure that the pages of a range are here, or tells which of the next level are missing. Without `whole`, those are
-    /// left out that hold entries of the range only.
+    /// Attaches the pages for a range of indexes, and adds those that are unavailable to `missing`. Unless `whole` is set, skips
+    /// leaves that lie entirely within the range.
     pub(super) fn load(&mut self, mut range: Range<u64>, whole: bool, pages: &mut Pages, missing: &mut Vec<Page>) {
         let Items::Inner(level, children) = &mut self.items else { return };
         for child in children {
@@ -166,7 +168,7 @@ impl Node {
         }
     }
 
-    /// Hands over the entries of a range, whose pages are [here](Node::load).
+    /// Appends the entries in a range of indexes to `entries`. Their pages must be [loaded](Node::load).
     pub(super) fn read(&self, mut range: Range<u64>, entries: &mut Vec<Entry>) {
         match &self.items {
             Items::Leaf(here) => {
@@ -185,8 +187,8 @@ impl Node {
         }
     }
 
-    /// Puts an entry in a place: before what is there or, if it `replaces` that, instead of it. Nothing has changed if a page is
-    /// missing. Returns where this page has grown.
+    /// Inserts an entry at index `place`, or overwrites the entry there if `replaces` is set. Returns the index of the item in
+    /// this page that was added or grew. Changes nothing if a page is missing.
     pub(super) fn put(
         &mut self,
         mut place: u64,
@@ -206,7 +208,7 @@ impl Node {
             }
             Items::Inner(_, children) => {
                 let mut at = 0;
-                // Between two pages, the keys say which of them it belongs into.
+                // On the boundary between two children, the separator key decides which one receives the entry.
                 while let Some(next) = children.get(at + 1)
                     && (place > children[at].count || (place == children[at].count && entry.key >= next.least))
                 {
@@ -241,8 +243,8 @@ impl Node {
         at > 0 && at + 1 < items
     }
 
-    /// Takes the second part away if it is too large, with the least key of that. What grows at an end only leaves full pages
-    /// behind.
+    /// If the page exceeds `bytes_max`, splits off its right part and returns that with its separator key. A page that grew at
+    /// either end is split at that end, so that sequential insertions leave full pages.
     fn split(&mut self, grown_at: usize, bytes_max: usize) -> Option<(Bytes, Self)> {
         if self.bytes <= bytes_max {
             return None;
@@ -281,7 +283,7 @@ impl Node {
         Some((least, right))
     }
 
-    /// Splits the first page of all, which stays the first: what was in it goes into pages below it.
+    /// Splits the root if it is too large. It remains the root, and its content moves into two new children.
     pub(super) fn split_root(&mut self, grown_at: usize, bytes_max: usize) {
         if let Some((least, right)) = self.split(grown_at, bytes_max) {
             let level = if let Items::Inner(level, _) = self.items { level + 1 } else { 1 };
@@ -290,8 +292,8 @@ impl Node {
         }
     }
 
-    /// Removes the entries of a range, whose pages are [here](Node::load) but for those that it covers. Pages that hold nothing
-    /// any more are handed over.
+    /// Removes the entries in a range of indexes, and adds the numbers of emptied pages to `unused`. The pages must be
+    /// [loaded](Node::load), except for leaves that lie entirely within the range.
     pub(super) fn remove(&mut self, mut range: Range<u64>, unused: &mut Vec<u64>) {
         match &mut self.items {
             Items::Leaf(entries) => {
@@ -319,7 +321,7 @@ impl Node {
         }
     }
 
-    /// Puts the only page below this one in its place, if it is here.
+    /// Replaces this page with its child for as long as it has only one child and that child is loaded.
     pub(super) fn collapse(&mut self, unused: &mut Vec<u64>) {
         while let Items::Inner(_, children) = &mut self.items {
             match &mut children[..] {
@@ -333,7 +335,7 @@ impl Node {
         }
     }
 
-    /// Numbers new pages, and hands over all that have changed since the last time, those below a page before it.
+    /// Assigns numbers to new pages, and appends all dirty pages to `written`, children before their parents.
     pub(super) fn settle(&mut self, next_number: &mut u64, written: &mut Vec<(Page, Bytes)>) {
         let Items::Inner(_, children) = &mut self.items else { return };
         for child in children.iter_mut().filter(|child| child.is_changed) {
@@ -350,7 +352,7 @@ impl Node {
         }
     }
 
-    /// Forgets pages that have not changed.
+    /// Evicts clean pages from memory.
     pub(super) fn forget(&mut self) {
         let Items::Inner(_, children) = &mut self.items else { return };
         for child in children {
@@ -361,11 +363,11 @@ impl Node {
         }
     }
 
-    /// As it is stored.
+    /// Encodes the page for storage.
     pub(super) fn encode(&self) -> Bytes {
         let mut content = BytesMut::with_capacity(1 + self.bytes);
         let put = |content: &mut BytesMut, bytes: &Bytes| {
-            // It grows as it is needed, so this cannot fail.
+            // The buffer grows as needed, so this cannot fail.
             let _ = encode_length_delimiter(bytes.len(), content);
             content.put_slice(bytes);
         };
@@ -390,7 +392,7 @@ impl Node {
         content.freeze()
     }
 
-    /// Reads what [`encode`](Node::encode) has written; `None`: it is damaged.
+    /// Decodes the output of [`encode`](Node::encode). Returns `None` if it is corrupt.
     pub(super) fn decode(mut content: Bytes) -> Option<Self> {
         let take = |content: &mut Bytes| {
             let length = decode_length_delimiter(&mut *content).ok().filter(|&length| length <= content.len())?;
@@ -415,26 +417,27 @@ impl Node {
     }
 }
 
-/// By which a page is told from all others of the same number.
+/// Returns the content hash, which distinguishes versions of a page with the same number.
 pub(super) fn hash(content: &[u8]) -> u64 {
     xxh3_64(content)
 }
 
-/// The index of a place; that behind the last entry if there are fewer.
+/// Converts `place` to an index into `entries`, clamped to their length.
 fn index(place: u64, entries: &[Entry]) -> usize {
     usize::try_from(place).unwrap_or(usize::MAX).min(entries.len())
 }
 
-/// The part of a range that is in the next page, which has so many entries. What is left of it counts from behind that page.
+/// Returns the part of `range` that falls in the next page, which has `count` entries. Makes the rest of `range` relative to the
+/// end of that page.
 fn next_part(range: &mut Range<u64>, count: u64) -> Range<u64> {
     let part = range.start.min(count)..range.end.min(count);
     *range = range.start - part.start..range.end - part.end;
     part
 }
 
-/// The shortest key that is above one and not above the other.
+/// Returns the shortest key that is greater than `below` and not greater than `first`.
 fn separator(below: &Bytes, first: &Bytes) -> Bytes {
     let common = below.iter().zip(first).take_while(|(one, other)| one == other).count();
-    // A slice would keep the whole page.
+    // Copy the key, because a slice would retain the whole page.
     Bytes::copy_from_slice(&first[..(common + 1).min(first.len())])
 }

@@ -1,17 +1,17 @@
-//! The keys under which pages of collections are stored, where no client comes.
+//! The hidden keys under which the pages of collections are stored. Clients cannot access them.
 
 use crate::database::Database;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use dynamo::token::{SLOTS, slot};
 use std::sync::LazyLock;
 
-/// Bytes of the hash tag, with its braces.
+/// Length of the hash tag, including its braces.
 const TAG_BYTES: usize = 4;
 
-/// From this number on, pages hold numbers of others that are not used any more.
+/// Pages with this number or higher are free lists: they contain the numbers of unused pages.
 const UNUSED_LISTS: u64 = 1 << 63;
 
-/// Two bytes that are in each hash slot.
+/// For each hash slot, a two-byte hash tag that maps to it.
 static TAGS: LazyLock<Vec<[u8; 2]>> = LazyLock::new(|| {
     let mut tags = vec![[0; 2]; usize::from(SLOTS)];
     // A brace would end the tag.
@@ -20,44 +20,45 @@ static TAGS: LazyLock<Vec<[u8; 2]>> = LazyLock::new(|| {
     tags
 });
 
-/// Names a page.
+/// Identifies a page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct PageKey {
     /// The hash slot of the collection.
     pub slot: u16,
-    /// The collection: a number that no other of the slot ever has.
+    /// The collection's ID, which is never reused within the slot.
     pub tree: u64,
-    /// Its page. Zero holds the key of the collection, as it is stored.
+    /// The page number. Page zero contains the stored key of the collection.
     pub number: u64,
 }
 
 impl PageKey {
-    /// What it is stored as.
+    /// Returns the key under which the page is stored.
     #[must_use]
     pub fn stored(self) -> Bytes {
         let name = [self.tree, self.number].map(u64::to_be_bytes);
         Database::OF_PAGES.stored(&in_slot(self.slot, name.as_flattened()))
     }
 
-    /// A page that holds numbers of others which are not used any more, in eight bytes each. They are deleted later.
+    /// Returns the key of the free list with this number. A free list contains the numbers of unused pages, eight bytes each,
+    /// which are deleted later.
     #[must_use]
     pub(crate) fn of_unused(self) -> Self {
         Self { number: self.number | UNUSED_LISTS, ..self }
     }
 
-    /// Whether it is such a page.
+    /// Whether this page is a free list: it contains the numbers of unused pages.
     #[must_use]
     pub fn is_of_unused(self) -> bool {
         self.number >= UNUSED_LISTS
     }
 
-    /// Whether the page above it says by a hash what it holds, so that it proves itself, wherever it was found.
+    /// Whether the parent page records this page's content hash, so that a copy from any source can be verified.
     #[must_use]
     pub fn is_content_addressed(self) -> bool {
         self.number > 0 && !self.is_of_unused()
     }
 
-    /// The page that is stored so; `None`: it is none.
+    /// Parses a stored key. Returns `None` if it is not the key of a page.
     #[must_use]
     pub fn of_stored(stored: &Bytes) -> Option<Self> {
         let (database, mut key) = Database::of_stored(stored);
@@ -69,7 +70,7 @@ impl PageKey {
     }
 }
 
-/// A key of a hash slot.
+/// Prefixes `name` with a hash tag that maps to `slot`.
 #[must_use]
 pub(crate) fn in_slot(slot: u16, name: &[u8]) -> Bytes {
     let [first, second] = TAGS[usize::from(slot % SLOTS)];
@@ -79,7 +80,7 @@ pub(crate) fn in_slot(slot: u16, name: &[u8]) -> Bytes {
     key.freeze()
 }
 
-/// Whether a stored key is that of a page: clients cannot name it, and are not told of it.
+/// Whether a stored key belongs to a page. Such keys are invisible to clients.
 #[must_use]
 pub fn is_page(stored: &[u8]) -> bool {
     Database::of(stored) == Database::OF_PAGES
@@ -101,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn no_key_of_a_client_is_a_page() {
+    fn client_keys_are_never_page_keys() {
         let page = PageKey { slot: 1, tree: 2, number: 3 }.stored();
         for database in (0..Database::COUNT).filter_map(Database::numbered) {
             for key in [&b"foo"[..], &page, &page[..5]] {

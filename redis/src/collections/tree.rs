@@ -1,8 +1,8 @@
-//! A counted B+tree: entries in order, each found by its key or by its place, in a few pages of many.
+//! A counted B+tree: ordered entries that can be looked up by key or by index, by reading only a few pages.
 //!
-//! Pages name those below them by number and by a hash of their content, so a page proves itself, wherever it was found. They
-//! are split when they are full and go when they are empty; they are never merged or balanced. (Bayer and McCreight,
-//! "Organization and Maintenance of Large Ordered Indexes", 1972; with counts as in Knuth, vol. 3, § 6.2.3.)
+//! A page references each child by number and content hash, so a copy of a page from any source can be verified. Pages are split
+//! when full and deleted when empty, but never merged or rebalanced. (Bayer and McCreight, "Organization and Maintenance of Large
+//! Ordered Indexes", 1972; with counts as in Knuth, vol. 3, § 6.2.3.)
 
 use super::node::{Entry, Missing, Node, Page, Pages, SMALL_PAGE_BYTES_MAX, hash};
 use bytes::Bytes;
@@ -11,75 +11,75 @@ use std::ops::Range;
 /// A collection is a single page up to this size, so that `HSCAN` and the like return it in one reply, as Redis does.
 const ROOT_BYTES_MAX: usize = 8 << 10;
 
-/// What has to be stored of a tree.
+/// The changes to a tree that must be persisted.
 #[derive(Debug, Default)]
 pub(crate) struct Settled {
-    /// New pages and those that have changed, with their content.
+    /// New and modified pages, with their content.
     pub(crate) written: Vec<(Page, Bytes)>,
-    /// Numbers of pages that are not used any more.
+    /// Numbers of the pages that are no longer used.
     pub(crate) unused: Vec<u64>,
 }
 
-/// A counted tree, of which some pages are in memory.
+/// A counted B+tree, with some of its pages in memory.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Tree {
     root: Node,
     given: Pages,
     unused: Vec<u64>,
-    /// Whether it stays a single page, whatever its size.
+    /// Whether the tree stays a single page regardless of its size.
     is_flat: bool,
 }
 
 impl Tree {
-    /// A tree that is a single page, with entries in ascending order.
+    /// Creates a tree that stays a single page, from entries in ascending order.
     pub(crate) fn flat(entries: Vec<Entry>) -> Self {
         Self { root: Node::leaf(entries), is_flat: true, ..Self::default() }
     }
 
-    /// Whether it stays a single page, whatever its size.
+    /// Whether the tree stays a single page regardless of its size.
     pub(crate) fn is_flat(&self) -> bool {
         self.is_flat
     }
 
-    /// The entries of a tree that is a single page.
+    /// Returns the entries of a single-page tree.
     pub(crate) fn into_flat(self) -> Vec<Entry> {
         self.root.entries().unwrap_or_default()
     }
 
-    /// The same with as many pages as it needs.
+    /// Converts a flat tree into one with as many pages as it needs.
     pub(crate) fn unfolded(self) -> Self {
         if self.is_flat { Self::of(self.into_flat()) } else { self }
     }
 
-    /// A tree of entries in ascending order.
+    /// Creates a tree from entries in ascending order.
     pub(crate) fn of(entries: impl IntoIterator<Item = Entry>) -> Self {
         let mut tree = Self::default();
-        // Nothing of it is elsewhere, so no page can be missing.
+        // The whole tree is in memory, so no page can be missing.
         entries.into_iter().for_each(|entry| drop(tree.push(&entry)));
         tree
     }
 
-    /// A tree whose first page this is; `None`: it is damaged.
+    /// Creates a tree from its encoded root page. Returns `None` if the page is corrupt.
     pub(crate) fn decode(root: Bytes) -> Option<Self> {
         Some(Self { root: Node::decode(root)?, ..Self::default() })
     }
 
-    /// Its first page, after the others were [settled](Tree::settle).
+    /// Encodes the root page. The other pages must have been [settled](Tree::settle) first.
     pub(crate) fn encode(&self) -> Bytes {
         self.root.encode()
     }
 
-    /// How many entries it has.
+    /// Returns the number of entries.
     pub(crate) fn len(&self) -> u64 {
         self.root.count()
     }
 
-    /// Whether it is a single page.
+    /// Whether the tree is a single page.
     pub(crate) fn is_leaf(&self) -> bool {
         self.root.is_leaf()
     }
 
-    /// Takes a page that was missing. `false`: this is another one.
+    /// Supplies a missing page. Returns `false` if the content does not match the expected hash or cannot be decoded.
     pub(crate) fn give(&mut self, page: Page, content: Bytes) -> bool {
         if hash(&content) != page.hash {
             return false;
@@ -87,29 +87,29 @@ impl Tree {
         Node::decode(content).map(|node| self.given.insert(page.number, node)).is_some()
     }
 
-    /// Forgets pages that have not changed.
+    /// Evicts clean pages from memory.
     pub(crate) fn forget(&mut self) {
         self.given.clear();
         self.root.forget();
     }
 
-    /// How many entries have lower keys, and whether there is one with this key.
+    /// Returns the number of entries with lower keys, and whether this key exists.
     pub(crate) fn rank(&mut self, key: &[u8]) -> Result<(u64, bool), Missing> {
         self.root.rank(key, &mut self.given)
     }
 
-    /// The entry of a key.
+    /// Returns the entry with this key.
     pub(crate) fn find(&mut self, key: &[u8]) -> Result<Option<Entry>, Missing> {
         let (place, is_there) = self.rank(key)?;
         if is_there { self.get(place) } else { Ok(None) }
     }
 
-    /// The entry in a place.
+    /// Returns the entry at an index.
     pub(crate) fn get(&mut self, place: u64) -> Result<Option<Entry>, Missing> {
         Ok(self.range(place..place.saturating_add(1))?.pop())
     }
 
-    /// The entries in a range of places.
+    /// Returns the entries in a range of indexes.
     pub(crate) fn range(&mut self, range: Range<u64>) -> Result<Vec<Entry>, Missing> {
         if range.is_empty() {
             return Ok(Vec::new());
@@ -120,12 +120,12 @@ impl Tree {
         Ok(entries)
     }
 
-    /// Puts an entry in a place, before what is there. Keys have to stay in order.
+    /// Inserts an entry at an index. The caller must keep the keys in order.
     pub(crate) fn insert(&mut self, place: u64, entry: &Entry) -> Result<(), Missing> {
         self.put(place, entry, false)
     }
 
-    /// Puts an entry in the place of another, which has the same key.
+    /// Replaces the entry at an index with one that has the same key.
     pub(crate) fn replace(&mut self, place: u64, entry: &Entry) -> Result<(), Missing> {
         self.put(place, entry, true)
     }
@@ -139,12 +139,12 @@ impl Tree {
         Ok(())
     }
 
-    /// Puts an entry behind all others.
+    /// Appends an entry.
     pub(crate) fn push(&mut self, entry: &Entry) -> Result<(), Missing> {
         self.insert(self.len(), entry)
     }
 
-    /// Makes a key have this value. Returns the one it had.
+    /// Inserts or replaces an entry by key. Returns the previous entry.
     pub(crate) fn set(&mut self, entry: &Entry) -> Result<Option<Entry>, Missing> {
         let (place, is_there) = self.rank(&entry.key)?;
         if !is_there {
@@ -157,7 +157,7 @@ impl Tree {
         Ok(before)
     }
 
-    /// Removes the entry of a key, and returns it.
+    /// Removes and returns the entry with this key.
     pub(crate) fn take(&mut self, key: &[u8]) -> Result<Option<Entry>, Missing> {
         let (place, is_there) = self.rank(key)?;
         if !is_there {
@@ -168,7 +168,7 @@ impl Tree {
         Ok(entry)
     }
 
-    /// Removes the entries in a range of places.
+    /// Removes the entries in a range of indexes.
     pub(crate) fn remove(&mut self, range: Range<u64>) -> Result<(), Missing> {
         if range.is_empty() {
             return Ok(());
@@ -179,14 +179,15 @@ impl Tree {
         Ok(())
     }
 
-    /// Numbers new pages from `next_number` on, and tells what has to be stored besides the [first page](Tree::encode).
+    /// Assigns numbers to new pages, starting at `next_number`. Returns the changes to persist, apart from the root page, which
+    /// is [encoded](Tree::encode) separately.
     pub(crate) fn settle(&mut self, next_number: &mut u64) -> Settled {
         let mut settled = Settled { written: Vec::new(), unused: std::mem::take(&mut self.unused) };
         self.root.settle(next_number, &mut settled.written);
         settled
     }
 
-    /// Makes sure that the pages of a range of places are here.
+    /// Ensures that the pages for a range of indexes are in memory.
     pub(crate) fn load(&mut self, range: &Range<u64>) -> Result<(), Missing> {
         self.load_for(range, true)
     }
@@ -204,7 +205,7 @@ mod tests {
     use proptest::prelude::*;
     use std::collections::{BTreeMap, HashMap};
 
-    /// Where pages are stored in these tests, and a tree of which only the first page is kept between two operations.
+    /// A page store for tests. Each operation starts with only the root page in memory.
     #[derive(Default)]
     struct Stored {
         root: Option<Bytes>,
@@ -237,7 +238,7 @@ mod tests {
             done
         }
 
-        /// All entries, read page by page; and no page is stored that none of them is in.
+        /// Returns all entries, and asserts that every stored page is reachable.
         fn all(&mut self) -> Vec<Entry> {
             let mut tree = self.root.clone().map_or_else(Tree::default, |root| Tree::decode(root).unwrap());
             let mut given = 0;
@@ -270,7 +271,7 @@ mod tests {
         stored.with(|tree| (0..10_000).try_for_each(|number| tree.push(&entry(b"", number, 20))));
         let appended = stored.pages.len();
         assert!(appended < 10_000 * 26 / 3500, "{appended} pages");
-        // The first page was the root, and is larger than a page may be after an update.
+        // Skip the first page: it was the root, so it is larger than the limit that applies after an update.
         for number in 1000..10_000 {
             stored.with(|tree| tree.replace(number as u64, &entry(b"", number, 20)));
         }
@@ -279,10 +280,10 @@ mod tests {
 
     #[derive(Clone, Debug)]
     enum Step {
-        /// At a place between the ends, in thousandths, as often as this.
+        /// Position in thousandths of the length, number of insertions, and value length.
         Insert(u64, usize, usize),
         Replace(u64, usize),
-        /// From a place on, so many thousandths of all.
+        /// Start and length of the range, in thousandths of the number of entries.
         Remove(u64, u64),
         Read(u64, u64),
     }
@@ -302,7 +303,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(100))]
 
         #[test]
-        fn places_are_those_of_a_vector(steps in steps()) {
+        fn operations_by_index_match_a_vector(steps in steps()) {
             let (mut stored, mut expected, mut number) = (Stored::default(), Vec::new(), 0);
             for step in steps {
                 let at = |part: u64| part * expected.len() as u64 / 1000;
@@ -337,7 +338,7 @@ mod tests {
         }
 
         #[test]
-        fn keys_are_those_of_a_map(
+        fn operations_by_key_match_a_map(
             steps in proptest::collection::vec((0..2000_u32, 0..4_u8, 0..LONGEST), 1..1500),
             common in 0..200_usize,
         ) {
@@ -386,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn long_keys_that_begin_alike_need_few_levels() {
+    fn long_keys_with_a_common_prefix_need_few_levels() {
         let key = |number: usize| format!("{}{number:06}", "p".repeat(4100)).into_bytes();
         let mut tree = Tree::default();
         (0..1000).for_each(|number| tree.push(&entry(&key(number), number, 0)).unwrap());
@@ -396,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_pages_are_refused() {
+    fn corrupt_pages_are_rejected() {
         for content in [&b""[..], b"\0\x05ab", b"\x01", b"\x01abc", b"\0\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01"]
         {
             assert!(Tree::decode(Bytes::from_static(content)).is_none(), "{content:?}");
