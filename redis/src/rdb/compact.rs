@@ -1,5 +1,5 @@
-//! The encodings that Redis has for small collections, each one string: listpacks, ziplists, zipmaps and sets of integers.
-//! Their elements come out as strings, numbers in decimal.
+//! Redis's compact encodings, which store a small collection in one string: listpack, ziplist, zipmap and intset. All elements
+//! are decoded as strings, with integers in decimal.
 
 use super::RdbError;
 use super::reader::text;
@@ -17,9 +17,9 @@ fn take(from: &mut Bytes, length: usize) -> Result<Bytes, RdbError> {
     if length > from.len() { Err(DAMAGED) } else { Ok(from.split_to(length)) }
 }
 
-/// Elements of a listpack: each has its own length behind it, for those who read backwards.
+/// Decodes a listpack. Each element is followed by its own length, for backward traversal.
 pub(super) fn listpack(mut from: Bytes) -> Result<Vec<Bytes>, RdbError> {
-    // Its size and the number of its elements, which the end mark tells as well.
+    // Skip the header with the size and element count. The terminator makes them redundant.
     take(&mut from, 6)?;
     let mut elements = Vec::new();
     loop {
@@ -31,7 +31,7 @@ pub(super) fn listpack(mut from: Bytes) -> Result<Vec<Bytes>, RdbError> {
             0x80..=0xbf => take(&mut from, usize::from(first & 0x3f))?,
             0xc0..=0xdf => {
                 let number = u16::from(first & 0x1f) << 8 | u16::from(from.try_get_u8()?);
-                // 13 bits with a sign.
+                // A signed 13-bit integer.
                 text((number << 3).cast_signed() >> 3)
             }
             0xe0..=0xef => {
@@ -53,7 +53,7 @@ pub(super) fn listpack(mut from: Bytes) -> Result<Vec<Bytes>, RdbError> {
     }
 }
 
-/// The length of an element as it stands behind it, seven bits to a byte.
+/// Encodes the length that follows a listpack element, with seven bits in each byte.
 fn backward_length(length: usize) -> Vec<u8> {
     let groups = match length {
         0..=127 => 1,
@@ -66,17 +66,17 @@ fn backward_length(length: usize) -> Vec<u8> {
     (0..groups).rev().map(|at| if at + 1 == groups { group(at) } else { group(at) | 0x80 }).collect()
 }
 
-/// What is written as a listpack.
+/// An element to write to a listpack.
 pub(super) enum Element<'a> {
     Number(i64),
     String(&'a [u8]),
 }
 
-/// Writes a listpack.
+/// Encodes a listpack.
 pub(super) fn put_listpack(elements: &[Element<'_>]) -> Bytes {
     let mut to = BytesMut::new();
     to.put_u32_le(0);
-    // So many that they have to be counted, if they are.
+    // `u16::MAX` means that the count is unknown, and readers must count the elements.
     to.put_u16_le(u16::try_from(elements.len()).unwrap_or(u16::MAX));
     for element in elements {
         let before = to.len();
@@ -108,9 +108,9 @@ pub(super) fn put_listpack(elements: &[Element<'_>]) -> Bytes {
     to.freeze()
 }
 
-/// Elements of a ziplist: each has the length of the one before it in front.
+/// Decodes a ziplist. Each element is preceded by the length of the previous one.
 pub(super) fn ziplist(mut from: Bytes) -> Result<Vec<Bytes>, RdbError> {
-    // Its size, where its last element is, and how many there are.
+    // Skip the header: the size, the offset of the last element, and the element count.
     take(&mut from, 10)?;
     let mut elements = Vec::new();
     loop {
@@ -141,7 +141,7 @@ pub(super) fn ziplist(mut from: Bytes) -> Result<Vec<Bytes>, RdbError> {
     }
 }
 
-/// Names and values in turn, of a zipmap.
+/// Decodes a zipmap into alternating names and values.
 pub(super) fn zipmap(mut from: Bytes) -> Result<Vec<Bytes>, RdbError> {
     let length = |from: &mut Bytes| {
         Ok::<_, RdbError>(match from.try_get_u8()? {
@@ -150,7 +150,7 @@ pub(super) fn zipmap(mut from: Bytes) -> Result<Vec<Bytes>, RdbError> {
             length => Some(usize::from(length)),
         })
     };
-    // How many there are, if they are few.
+    // Skip the entry count, which is valid only for small maps.
     take(&mut from, 1)?;
     let mut elements = Vec::new();
     while let Some(name) = length(&mut from)? {
@@ -163,7 +163,7 @@ pub(super) fn zipmap(mut from: Bytes) -> Result<Vec<Bytes>, RdbError> {
     Ok(elements)
 }
 
-/// Members of a set of integers.
+/// Decodes the members of an intset.
 pub(super) fn intset(mut from: Bytes) -> Result<Vec<Bytes>, RdbError> {
     let (width, count) = (from.try_get_u32_le()?, from.try_get_u32_le()?);
     if u64::from(width) * u64::from(count) != from.len() as u64 {

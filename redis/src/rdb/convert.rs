@@ -1,30 +1,31 @@
-//! A file such as `dump.rdb` as commands, for `redis-cli --pipe`.
+//! Converts an RDB file such as `dump.rdb` to commands for `redis-cli --pipe`.
 
 use super::keys::restore_command;
 use super::{File, RdbError};
 use bytes::Bytes;
 use std::io::{Read, Write};
 
-/// What a file had, and what of it became commands.
+/// Statistics of a conversion.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Converted {
-    /// Keys that are restored by the commands.
+    /// Number of keys that the commands restore.
     pub keys: u64,
-    /// Of these, the ones whose fields or members would have expired by themselves.
+    /// Number of restored keys with fields or members that lost their own expiry times.
     pub lasting: u64,
-    /// Keys that had expired.
+    /// Number of keys that were skipped because they had expired.
     pub expired: u64,
-    /// Keys that cannot be stored here.
+    /// Number of keys that were skipped because Annulus cannot store their type.
     pub left_out: u64,
-    /// Libraries of functions that are loaded by the commands.
+    /// Number of function libraries that the commands load.
     pub libraries: usize,
 }
 
-/// Writes a RESTORE for each key of a file, and tells of each that has lost something. Libraries of functions come last. Keys and libraries
-/// that exist at the server stay as they are, unless `replace`.
+/// Writes a RESTORE command for each key of an RDB file, followed by commands that load its function libraries. Calls `lost` for
+/// each key that cannot be converted completely. Unless `replace` is set, the commands do not overwrite existing keys or
+/// libraries.
 ///
 /// # Errors
-/// [`RdbError`]; the commands written so far are whole.
+/// Returns an [`RdbError`] if the conversion fails. The commands written until then are complete.
 pub fn convert(
     from: impl Read,
     mut to: impl Write,

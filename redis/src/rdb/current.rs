@@ -1,4 +1,4 @@
-//! What a store holds now, key by key, for what makes it equal to another server.
+//! Reads, lists and deletes the current keys of a store, for tools that synchronize it with another server.
 
 use super::Value;
 use crate::commands::dump::value_of;
@@ -11,36 +11,37 @@ use dynamo::object::Object;
 use dynamo::token::slot;
 use futures::future::join_all;
 
-/// Partitions looked into before a page of few keys is returned.
+/// Maximum number of partitions to scan for one page, even if it has few keys.
 const PARTITIONS_AT_ONCE: u32 = 512;
 
-/// A key of a database.
+/// A key and its database.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Key {
-    /// Number of the database.
+    /// The database number.
     pub database: u64,
-    /// Its name there.
+    /// The key's name within the database.
     pub name: Bytes,
 }
 
 impl Key {
-    /// Its hash slot.
+    /// Returns the key's hash slot.
     #[must_use]
     pub fn slot(&self) -> u16 {
         slot(&Database::numbered(self.database).unwrap_or_default().stored(&self.name))
     }
 }
 
-/// Keys that a walk came by.
+/// One page of a key scan.
 #[derive(Clone, Debug, Default)]
 pub struct KeyPage {
     /// The keys.
     pub keys: Vec<Key>,
-    /// Where the walk goes on; `None`: that was all.
+    /// The cursor for the next page, or `None` at the end of the scan.
     pub next: Option<u64>,
 }
 
-/// What clients find under these keys now, and when that expires, in milliseconds since 1970; each with its own outcome, in their order.
+/// Reads the current value of each key and its expiry time in milliseconds since 1970. Returns a result for each key, in the same
+/// order.
 pub async fn read_keys(store: &dyn KeyValue, keys: &[Key]) -> Vec<Result<Option<(Value, Option<u64>)>, String>> {
     let stored = |key: &Key| Database::numbered(key.database).unwrap_or_default().stored(&key.name);
     let objects = store.get_all(keys.iter().map(stored).collect(), Consistency::default()).await;
@@ -51,7 +52,7 @@ pub async fn read_keys(store: &dyn KeyValue, keys: &[Key]) -> Vec<Result<Option<
     join_all(values).await
 }
 
-/// What clients see of an object, and when that expires, in milliseconds since 1970.
+/// Returns the value that clients see in an object, and its expiry time in milliseconds since 1970.
 pub(super) async fn visible_value(
     store: &dyn KeyValue,
     database: Database,
@@ -68,17 +69,18 @@ pub(super) async fn visible_value(
 /// Deletes a key.
 ///
 /// # Errors
-/// [`RequestError`].
+/// Returns the store's [`RequestError`].
 pub async fn remove(store: &dyn KeyValue, key: &Key) -> Result<(), RequestError> {
     let Some(database) = Database::numbered(key.database) else { return Ok(()) };
     let store = Store::of(store, database);
     store.delete(key.name.clone()).await.map(drop)
 }
 
-/// Keys that clients can see, of all databases, from a place on: 0 is the first.
+/// Returns one page of the live keys of all client databases, starting at the cursor `place`. A scan starts at 0. The page also
+/// includes the internal keys of transfers between hash slots.
 ///
 /// # Errors
-/// [`RequestError`].
+/// Returns the store's [`RequestError`].
 pub async fn keys_from(store: &dyn KeyValue, place: u64) -> Result<KeyPage, RequestError> {
     let view = store.ring().ok_or(RequestError::NoRing)?;
     let page = walk(store, None, &view, place, COUNT_MAX / 10, PARTITIONS_AT_ONCE).await?;
@@ -89,18 +91,18 @@ pub async fn keys_from(store: &dyn KeyValue, place: u64) -> Result<KeyPage, Requ
     Ok(KeyPage { keys: keys.collect(), next: page.next })
 }
 
-/// Whether clients can see any key, of any database.
+/// Whether any database contains a client-visible key.
 ///
 /// # Errors
-/// [`RequestError`].
+/// Returns the store's [`RequestError`].
 pub async fn holds_keys(store: &dyn KeyValue) -> Result<bool, RequestError> {
     holds_more_than(store, 0).await
 }
 
-/// Whether clients can see more keys than so many, of all databases together. The walk ends as soon as that is known.
+/// Whether all databases together contain more than `keys` client-visible keys. The scan stops as soon as the answer is known.
 ///
 /// # Errors
-/// [`RequestError`].
+/// Returns the store's [`RequestError`].
 pub async fn holds_more_than(store: &dyn KeyValue, keys: u64) -> Result<bool, RequestError> {
     let (mut found, mut place) = (0, Some(0));
     while let Some(from) = place {

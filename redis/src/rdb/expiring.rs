@@ -1,4 +1,4 @@
-//! Hashes and sets whose fields and members may expire by themselves. Each server has encodings of its own for them.
+//! Hashes and sets whose fields or members have their own expiry times. Redis, Valkey and Dragonfly each encode them differently.
 
 use super::RdbError;
 use super::compact::listpack;
@@ -9,15 +9,15 @@ use crate::protocol::parse::integer;
 use bytes::{BufMut, Bytes, BytesMut};
 use std::io::Read;
 
-/// Dragonfly counts seconds from here on: February 2023.
+/// The epoch from which Dragonfly counts seconds: February 2023.
 const DRAGONFLY_EPOCH_S: u64 = 1_675_209_600;
 
-/// Reads a value of one of these encodings; `None`: it is of another.
+/// Reads a value in one of these encodings. Returns `None` if `kind` is another type.
 pub(super) fn read<R: Read>(from: &mut Reader<R>, kind: u8, version: u32) -> Result<Option<Decoded>, RdbError> {
     let fields = match kind {
         22 if version >= super::VALKEY_MIN => from.several(|from| {
             let (name, value, at_ms) = (from.string()?, from.string()?, from.u64_le()?);
-            // -1 where it never does.
+            // -1 means that the field never expires.
             Ok(field(name, value, i64::try_from(at_ms).map_or(0, i64::cast_unsigned)))
         })?,
         22..=25 if version < super::VALKEY_MIN => of_redis(from, kind)?,
@@ -36,12 +36,13 @@ pub(super) fn read<R: Read>(from: &mut Reader<R>, kind: u8, version: u32) -> Res
     Ok(Some(Decoded { value, expiring }))
 }
 
-/// A field that expires at this time, in milliseconds since 1970; 0: never.
+/// Creates a field that expires at `at_ms`, in milliseconds since 1970, or never if that is 0.
 fn field(name: Bytes, value: Bytes, at_ms: u64) -> Field {
     Field { name, value, expires_at_ms: Some(at_ms).filter(|&at_ms| at_ms > 0) }
 }
 
-/// Redis writes them one by one or in a listpack. The earliest expiry is in front, but for release candidates of Redis 7.4.
+/// Reads Redis's encodings, which store the fields individually or in a listpack. The earliest expiry time comes first, except in
+/// release candidates of Redis 7.4.
 fn of_redis<R: Read>(from: &mut Reader<R>, kind: u8) -> Result<Vec<Field>, RdbError> {
     let first_ms = if kind >= 24 { from.u64_le()? } else { 1 };
     if !kind.is_multiple_of(2) {
@@ -52,14 +53,14 @@ fn of_redis<R: Read>(from: &mut Reader<R>, kind: u8) -> Result<Vec<Field>, RdbEr
             .collect();
     }
     from.several(|from| {
-        // From the earliest on, and one more, since 0 says that it never expires.
+        // The offset from the earliest expiry time plus one, because 0 means that the field never expires.
         let after_ms = from.length()?;
         let at_ms = if after_ms == 0 { 0 } else { first_ms.saturating_add(after_ms - 1) };
         Ok(field(from.string()?, from.string()?, at_ms))
     })
 }
 
-/// Writes a hash as Redis has them since 7.4: the earliest expiry, then for each field how long after it the field expires.
+/// Writes a hash in the format of Redis 7.4 and later: the earliest expiry time, then each field with its offset from that time.
 pub(super) fn put(to: &mut BytesMut, fields: &[Field]) {
     let first_ms = fields.iter().filter_map(|field| field.expires_at_ms).min().unwrap_or_default();
     to.put_u8(24);

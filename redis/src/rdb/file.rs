@@ -1,4 +1,4 @@
-//! Files such as `dump.rdb`: the keys of all databases, one after the other.
+//! Reads RDB files such as `dump.rdb`, which contain the keys of all databases in sequence.
 
 use super::libraries::LIBRARY;
 use super::reader::Reader;
@@ -9,29 +9,29 @@ use bytes::Bytes;
 use dynamo::ring::{LEVEL_EXPIRING_FIELDS, LEVEL_NEWEST};
 use std::io::Read;
 
-/// Types of values are below, other parts of a file from here on. Redis Enterprise has two more.
+/// The lowest opcode. Lower bytes are value types, except for two opcodes of Redis Enterprise.
 const PARTS_MIN: u8 = 200;
 
-/// A key of a file.
+/// A key in an RDB file.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Item {
-    /// Number of its database.
+    /// The database number.
     pub database: u64,
-    /// Its name.
+    /// The key's name.
     pub key: Bytes,
-    /// What it holds. If only another server can hold it: what that is.
+    /// The value or, if Annulus cannot store its type, a description of that type.
     pub value: Result<Value, String>,
-    /// When it expires, in milliseconds since 1970.
+    /// The expiry time, in milliseconds since 1970.
     pub expires_at_ms: Option<u64>,
 }
 
-/// A file that is being read.
+/// A reader for an RDB file.
 pub struct File<R> {
     from: Reader<R>,
     version: u32,
     now_ms: u64,
     level: u32,
-    /// What comes behind the last key, where it has been looked at.
+    /// The opcode or type byte after the last key, if it has already been read.
     next: Option<Result<u8, RdbError>>,
     database: u64,
     libraries: Vec<Bytes>,
@@ -39,10 +39,10 @@ pub struct File<R> {
 }
 
 impl<R: Read> File<R> {
-    /// Reads the beginning of a file.
+    /// Reads the file's header.
     ///
     /// # Errors
-    /// [`RdbError`], also for a file of another format.
+    /// Returns an [`RdbError`] if the header cannot be read or is not that of an RDB file.
     pub fn open(from: R) -> Result<Self, RdbError> {
         let mut from = Reader::new(from);
         let magic = from.array::<9>()?;
@@ -53,34 +53,34 @@ impl<R: Read> File<R> {
         Ok(Self { from, version, now_ms: 0, level, next: None, database: 0, libraries: Vec::new(), lasting: 0 })
     }
 
-    /// Leaves out fields and members that have expired by this time, in milliseconds since 1970.
+    /// Makes the reader omit fields and members that have expired by `now_ms`, in milliseconds since 1970.
     #[must_use]
     pub fn at(self, now_ms: u64) -> Self {
         Self { now_ms, ..self }
     }
 
-    /// Has fields expire only if a ring of this level can hold such hashes.
+    /// Makes the reader drop the expiry times of hash fields if this data level does not support them.
     #[must_use]
     pub fn for_level(self, level: u32) -> Self {
         Self { level, ..self }
     }
 
-    /// The code of the libraries of functions that were read so far.
+    /// Returns the source code of the function libraries read so far.
     #[must_use]
     pub fn libraries(&self) -> &[Bytes] {
         &self.libraries
     }
 
-    /// How many fields or members of the last key would have expired by themselves. Here they stay.
+    /// Returns how many fields or members of the last key lost their own expiry times, and so will persist in Annulus.
     #[must_use]
     pub fn lasting(&self) -> u64 {
         self.lasting
     }
 
-    /// The next key. `None`: that was all, and the file is whole.
+    /// Returns the next key, or `None` once the end of the file has been reached and verified.
     ///
     /// # Errors
-    /// [`RdbError`]; nothing more can be read then.
+    /// Returns an [`RdbError`] if the file cannot be read. Reading cannot continue after an error.
     pub fn next_item(&mut self) -> Result<Option<Item>, RdbError> {
         self.lasting = 0;
         let mut expires_at_ms = None;
@@ -98,19 +98,19 @@ impl<R: Read> File<R> {
         }
     }
 
-    /// Passes over a part that is no key.
+    /// Consumes a record that is not a key.
     fn pass_over(&mut self, part: u8) -> Result<(), RdbError> {
         let from = &mut self.from;
         match part {
-            // How long a key was idle, how often it was used, and its slot.
+            // A key's idle time, access frequency or hash slot.
             107 | 121 | 248 => drop(from.length()?),
             249 => drop(from.byte()?),
-            // What Dragonfly keeps of clients that speak the protocol of memcached.
+            // Dragonfly's metadata for memcached clients.
             220 => {
                 let flags = u32::from_le_bytes(from.array()?);
                 from.pass(if flags & 2 == 0 { 0 } else { 4 })?;
             }
-            // Slots that were on their way to another Valkey.
+            // Valkey's record of slot migrations that were in progress.
             METADATA if self.version >= VALKEY_MIN => {
                 from.string()?;
                 for _ in 0..from.length()? {
@@ -119,12 +119,12 @@ impl<R: Read> File<R> {
                 }
             }
             METADATA => foreign::metadata(from)?,
-            // Where a slot begins.
+            // The header of a hash slot.
             244 => drop((from.length()?, from.length()?, from.length()?)),
             LIBRARY => self.libraries.push(from.string()?),
             247 => drop(foreign::module(from)?),
             NOTE => drop((from.string()?, from.string()?)),
-            // How many keys there are.
+            // The database's key counts.
             251 => drop((from.length()?, from.length()?)),
             _ => return Err(RdbError::UnknownPart(part)),
         }
@@ -146,11 +146,11 @@ impl<R: Read> File<R> {
                     self.lasting += value.keep_fields();
                 }
                 if let Value::SortedSet(members) = &mut value {
-                    // Backups of earlier releases may have them.
+                    // Backups made by earlier releases may contain NaN scores.
                     members.iter_mut().filter(|(_, score)| score.is_nan()).for_each(|(_, score)| *score = 0.0);
                 }
                 if value.is_empty_collection() {
-                    // With its last member, it expired itself.
+                    // All of its members have expired, so the key itself has expired.
                     expires_at_ms = Some(0);
                 }
                 Ok(value)
@@ -159,7 +159,8 @@ impl<R: Read> File<R> {
         Ok(Item { database: self.database, key, value, expires_at_ms })
     }
 
-    /// Reads what KeyDB notes behind a value: members that expire by themselves. Returns what comes next.
+    /// Reads the auxiliary fields in which KeyDB records the expiry times of members after a value. Returns the next opcode or
+    /// type byte.
     fn look_behind(&mut self, expiring: &mut Vec<(Bytes, u64)>) -> Result<u8, RdbError> {
         let mut member = None;
         loop {
@@ -185,7 +186,7 @@ impl<R: Read> File<R> {
         }
         let checksum = self.from.checksum();
         match self.from.u64_le()? {
-            // The server was told to write none.
+            // The server had checksums disabled.
             0 => Ok(()),
             written if written == checksum => Ok(()),
             _ => Err(RdbError::Checksum),

@@ -1,19 +1,20 @@
-//! Values that only other servers can hold: what they are, and how to get behind them.
+//! Identifies and skips values of types that only other servers can store.
 
 use super::RdbError;
 use super::reader::Reader;
 use std::io::Read;
 
-/// Passes over a value, and says what it is. `version` is that of the file: different servers have used a type for different things.
+/// Skips a value and returns a description of its type. `version` is the file's RDB version, which is needed because servers use
+/// the same type number for different types.
 ///
 /// # Errors
-/// [`RdbError::UnknownType`]: nobody can say where the value ends.
+/// Fails with [`RdbError::UnknownType`] if the type is unknown, because the value's end then cannot be found.
 pub(super) fn pass_over<R: Read>(from: &mut Reader<R>, kind: u8, version: u32) -> Result<String, RdbError> {
     let what = match kind {
         7 => return Ok(format!("data of the module {}", module(from)?)),
         30..=37 if version <= super::DRAGONFLY_MAX => of_dragonfly(from, kind)?,
         64 => {
-            // Its script, when it begins and how often it runs, its keys and its arguments.
+            // A KeyDB cron job: its script, start time, interval, keys and arguments.
             from.string()?;
             from.pass(16)?;
             from.several(|from| from.string().map(drop))?;
@@ -65,7 +66,7 @@ fn of_dragonfly<R: Read>(from: &mut Reader<R>, kind: u8) -> Result<&'static str,
     }
 }
 
-/// So many bytes in several parts, each with its length before it.
+/// Skips a total length followed by that many bytes in length-prefixed chunks.
 fn chunks<R: Read>(from: &mut Reader<R>) -> Result<(), RdbError> {
     let mut left = from.length()?;
     while left > 0 {
@@ -77,17 +78,17 @@ fn chunks<R: Read>(from: &mut Reader<R>) -> Result<(), RdbError> {
     Ok(())
 }
 
-/// Passes over what a module has written. Returns its name.
+/// Skips a module's data, and returns the module's name.
 pub(super) fn module<R: Read>(from: &mut Reader<R>) -> Result<String, RdbError> {
     const LETTERS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
     let id = from.length()?;
     parts_of_module(from)?;
-    // Nine letters of six bits each. Behind them is a version.
+    // The ID consists of nine 6-bit characters followed by a version.
     let letter = |at: u32| char::from(LETTERS[usize::try_from(id >> (58 - 6 * at) & 0x3f).unwrap_or_default()]);
     Ok((0..9).map(letter).collect())
 }
 
-/// Passes over what modules keep with a key, besides its value.
+/// Skips the metadata that modules attach to a key.
 pub(super) fn metadata<R: Read>(from: &mut Reader<R>) -> Result<(), RdbError> {
     for _ in 0..from.length()? {
         from.pass(4)?;

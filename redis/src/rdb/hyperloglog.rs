@@ -1,23 +1,23 @@
-//! HyperLogLogs as Redis keeps them: a string with 16,384 registers, of six bits each or as runs of equal ones.
+//! Redis's HyperLogLog format: a string with 16,384 registers, either dense (six bits each) or sparse (run-length encoded).
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-/// How many registers there are.
+/// The number of registers.
 pub(crate) const REGISTERS: usize = 1 << 14;
-/// What all of them begin with. Behind it are how they are written, three zeros, and the count as it was computed last.
+/// The magic bytes. The rest of the header is the encoding, three zero bytes, and the cached cardinality.
 const MARK: &[u8; 4] = b"HYLL";
 const HEADER_BYTES: usize = 16;
-/// Six bits for each register.
+/// The encoding with six bits for each register.
 const DENSE: u8 = 0;
 const DENSE_BYTES: usize = HEADER_BYTES + REGISTERS / 4 * 3;
-/// Runs of equal registers.
+/// The encoding with runs of equal registers.
 const SPARSE: u8 = 1;
-/// Redis writes no longer runs than these, unless it is configured to.
+/// Maximum size of the sparse encoding in Redis's default configuration.
 const SPARSE_BYTES_MAX: usize = 3000;
-/// Highest register that a run can have.
+/// Maximum register value that the sparse encoding can represent.
 const RUN_REGISTER_MAX: u8 = 32;
 
-/// Whether a string says that it is one. What Annulus stores has no three zeros there.
+/// Whether a string has the header of a Redis HyperLogLog. The Annulus format never has three zero bytes after the encoding.
 pub(crate) fn is_one(string: &[u8]) -> bool {
     match string.strip_prefix(MARK) {
         Some([DENSE, ..]) => string.len() == DENSE_BYTES,
@@ -26,7 +26,7 @@ pub(crate) fn is_one(string: &[u8]) -> bool {
     }
 }
 
-/// The registers of a string that [is one](is_one); `None`: it is damaged.
+/// Decodes the registers of a string that [has a Redis header](is_one). Returns `None` if it is corrupt.
 pub(crate) fn registers(string: &[u8]) -> Option<Vec<u8>> {
     let mut registers = Vec::with_capacity(REGISTERS);
     let mut rest = string.get(HEADER_BYTES..)?;
@@ -55,7 +55,7 @@ pub(crate) fn registers(string: &[u8]) -> Option<Vec<u8>> {
     (registers.len() == REGISTERS).then_some(registers)
 }
 
-/// Registers as Redis writes them.
+/// Encodes registers in Redis's format.
 pub(crate) fn written(registers: &[u8]) -> Bytes {
     let mut to = begun(SPARSE);
     for run in registers.chunk_by(|one, other| one == other) {
@@ -87,7 +87,7 @@ fn begun(encoding: u8) -> BytesMut {
     let mut to = BytesMut::with_capacity(SPARSE_BYTES_MAX);
     to.put_slice(MARK);
     to.put_slice(&[encoding, 0, 0, 0]);
-    // The highest bit says that the count has to be computed.
+    // The highest bit marks the cached cardinality as invalid.
     to.put_u64_le(1 << 63);
     to
 }
@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn registers_come_back_whatever_their_encoding() {
+    fn registers_round_trip_in_sparse_and_dense_encodings() {
         let mut few = vec![0; REGISTERS];
         (few[0], few[70], few[REGISTERS - 1]) = (1, 32, 7);
         few[9000..9009].fill(3);
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn what_redis_writes_is_read_and_what_is_damaged_is_refused() {
+    fn redis_format_is_decoded_and_corrupt_input_is_rejected() {
         // PFADD hll a b
         let string = b"HYLL\x01\0\0\0\0\0\0\0\0\0\0\x80q\xa6\x84K\xfb\x80BZ";
         let found = registers(string).unwrap();

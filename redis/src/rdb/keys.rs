@@ -1,4 +1,4 @@
-//! Keys of a store as files have them, and back.
+//! Converts between the keys of a store and the items of an RDB file, in both directions.
 
 use super::current::visible_value;
 use super::large::{Split, difference, split, word};
@@ -21,17 +21,17 @@ use dynamo::token::hash_tag;
 use prost::Message;
 use std::collections::HashMap;
 
-/// What the name begins with under which a large collection is written first, and how long that is kept at most.
+/// The prefix of the temporary key to which a large collection is first written, and that key's time to live.
 const ASIDE: &str = "annulus-restore:";
 const ASIDE_MS_MAX: u64 = 3_600_000;
 
-/// Why a key was not restored.
+/// The reason why a key was not restored.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PutError {
-    /// The store did not carry it out, and may do so later.
+    /// The request failed, but may succeed later.
     #[error(transparent)]
     Request(RequestError),
-    /// The store cannot hold it, today or later.
+    /// The store cannot hold this key, so retrying will not help.
     #[error("{0}")]
     Refused(String),
 }
@@ -47,7 +47,7 @@ impl From<RequestError> for PutError {
     }
 }
 
-/// Reads keys as clients see them, from all objects of some hash slots. Collections of several pages come last.
+/// Converts all objects of some hash slots to keys as clients see them. Multi-page collections are deferred to the end.
 pub struct Items {
     now_ms: u64,
     libraries: Vec<Bytes>,
@@ -57,7 +57,7 @@ pub struct Items {
 }
 
 impl Items {
-    /// None so far. What has expired by that time is left out.
+    /// Creates an empty converter, which omits everything that has expired by `now_ms`.
     #[must_use]
     pub fn new(now_ms: u64) -> Self {
         Self {
@@ -69,11 +69,11 @@ impl Items {
         }
     }
 
-    /// What clients see of an object, by the name under which its key is stored. `None`: nothing, it is the store's own, or it
-    /// comes [at the end](Items::finish).
+    /// Adds an object under its stored key, and returns the item that clients see. Returns `None` if the key has no visible
+    /// value, is internal, or is deferred to [the end](Items::finish).
     ///
     /// # Errors
-    /// Why the object cannot be read.
+    /// Fails if the object cannot be decoded.
     pub fn add(&mut self, stored: Bytes, object: Object) -> Result<Option<Item>, String> {
         if is_page(&stored) {
             self.pages.insert(stored, object);
@@ -88,7 +88,8 @@ impl Items {
         Ok(None)
     }
 
-    /// Adds a page, or a key that comes at the end whatever its size. That may hold what was [taken](super::Taken) from another.
+    /// Adds a page, or a key that is deferred to the end regardless of its size. The key may hold a value that a transfer has
+    /// [taken](super::Taken) from another key.
     pub fn add_for_the_end(&mut self, stored: Bytes, object: Object) {
         if is_page(&stored) {
             self.pages.insert(stored, object);
@@ -97,13 +98,13 @@ impl Items {
         }
     }
 
-    /// The code of the libraries of functions that were among what was added.
+    /// Returns the source code of the function libraries among the added objects.
     #[must_use]
     pub fn libraries(&self) -> &[Bytes] {
         &self.libraries
     }
 
-    /// The collections whose pages were among what was added.
+    /// Returns the deferred items, assembled from the pages that were added.
     pub fn finish(self) -> impl Iterator<Item = Result<Item, String>> + Send {
         let pages = SnapshotStore::of(self.pages, self.now_ms);
         self.large.into_iter().filter_map(move |(stored, object)| item_of(&pages, &stored, object).transpose())
@@ -118,21 +119,22 @@ fn item_of(pages: &SnapshotStore, stored: &Bytes, object: Object) -> Result<Opti
     Ok(visible.map(item))
 }
 
-/// Has a key hold a value, whatever it held before.
+/// Writes an item to the store, overwriting the key's current value.
 ///
 /// # Errors
-/// [`PutError`].
+/// Returns a [`PutError`] if the key was not restored.
 pub async fn put(store: &dyn KeyValue, item: &Item) -> Result<(), PutError> {
     let (database, value) = storable(item)?;
     let (key, expires_at_ms) = (&item.key, item.expires_at_ms);
     if let Value::String(string) = value {
-        // Written like any SET, which needs no transaction, and neither will the next SET.
+        // Use a plain write. It needs no transaction, and does not force later SETs of this key to use one.
         let store = Store::of(store, database);
         store.overwrite(key.clone(), string.clone(), expires_at_ms).await?;
         return Ok(());
     }
     let parts = split(key, value);
-    // An RPUSH that seemed to be lost may take place later. It is not to add to what another attempt has written.
+    // An RPUSH that seemed to fail may still be executed later. Use a temporary key, so that it cannot append to another
+    // attempt's list.
     if matches!(value, Value::List(_))
         && !parts.rest.is_empty()
         && let Some(aside) = put_aside(store, database, key, value).await?
@@ -143,10 +145,10 @@ pub async fn put(store: &dyn KeyValue, item: &Item) -> Result<(), PutError> {
     write_parts(store, database, key, parts, expires_at_ms).await
 }
 
-/// Has a key hold a value if there is no such key, as `SET NX` does. Returns whether it was written.
+/// Writes an item only if its key does not exist, like `SET NX`. Returns whether it was written.
 ///
 /// # Errors
-/// [`PutError`].
+/// Returns a [`PutError`] if the write failed.
 pub async fn put_if_absent(store: &dyn KeyValue, item: &Item) -> Result<bool, PutError> {
     let (database, value) = storable(item)?;
     let (key, scope) = (&item.key, Scope { database, ..Scope::default() });
@@ -159,7 +161,7 @@ pub async fn put_if_absent(store: &dyn KeyValue, item: &Item) -> Result<bool, Pu
             outcome => Ok(matches!(outcome, Outcome::Replaced { done: true, .. })),
         };
     }
-    // A large one would be written in vain.
+    // Check first, to avoid writing a large collection needlessly.
     if clients.read(key).await?.visible().is_some() {
         return Ok(false);
     }
@@ -171,7 +173,8 @@ pub async fn put_if_absent(store: &dyn KeyValue, item: &Item) -> Result<bool, Pu
             written => written.map(|_| true),
         };
     }
-    // No client may see, or a later attempt keep, a part of it.
+    // Use a temporary key, so that clients never see a partial collection and a later attempt does not mistake one for the
+    // existing key.
     let Some(aside) = put_aside(store, database, key, value).await? else {
         let why = "it is large and has a closing brace in its name, so it can only replace what is there";
         return Err(PutError::Refused(String::from(why)));
@@ -182,21 +185,21 @@ pub async fn put_if_absent(store: &dyn KeyValue, item: &Item) -> Result<bool, Pu
         vec![word("DEL"), aside],
     ];
     match carry_out(store, database, key, commands).await {
-        // It has expired since, so there was nothing left to be renamed.
+        // The collection has expired in the meantime, so there was nothing to rename.
         Err(PutError::Refused(_)) if item.expires_at_ms.is_some_and(|at_ms| at_ms <= store.now_ms()) => Ok(true),
         replies => Ok(replies?.get(1).is_some_and(|renamed| renamed.starts_with(b":1"))),
     }
 }
 
-/// Where a key and its value go, if they can be stored here.
+/// Returns an item's database and value. Fails if Annulus cannot store them.
 fn storable(item: &Item) -> Result<(Database, &Value), PutError> {
     let value = item.value.as_ref().map_err(|what| PutError::Refused(format!("{what} cannot be stored here")))?;
     let no_database = || PutError::Refused(String::from("there are 16 databases only"));
     Ok((Database::numbered(item.database).ok_or_else(no_database)?, value))
 }
 
-/// Writes a collection under another name of the same hash slot, which no other attempt has, and returns that. It expires unless the
-/// collection is given its own name soon. `None`: there is no other name, since nothing in the key can be its hash tag.
+/// Writes a collection to a unique temporary key in the same hash slot, and returns that key. It expires unless it is renamed in
+/// time. Returns `None` if no such key can be formed, because `key` has no hash tag and cannot be used as one.
 async fn put_aside(
     store: &dyn KeyValue,
     database: Database,
@@ -214,7 +217,7 @@ async fn put_aside(
     Ok(Some(aside))
 }
 
-/// The command that has a key expire then, or never.
+/// Builds the command that sets or clears a key's expiry time.
 fn expiry(key: &Bytes, expires_at_ms: Option<u64>) -> Vec<Bytes> {
     match expires_at_ms {
         Some(at_ms) => vec![word("PEXPIREAT"), key.clone(), at_ms.to_string().into()],
@@ -222,7 +225,7 @@ fn expiry(key: &Bytes, expires_at_ms: Option<u64>) -> Vec<Bytes> {
     }
 }
 
-/// Writes a collection step by step.
+/// Writes a collection with one transaction for each part.
 async fn write_parts(
     store: &dyn KeyValue,
     database: Database,
@@ -231,7 +234,8 @@ async fn write_parts(
     expires_at_ms: Option<u64>,
 ) -> Result<(), PutError> {
     let whole = restore_command(key, &first, expires_at_ms, true);
-    // Who is interrupted begins with the first part again, which replaces all of them. The key may expire in between, or have done so before.
+    // An interrupted write restarts with the first part, which replaces the whole key. Every step sets the expiry time again,
+    // because the key may expire between steps or may already have expired.
     let expire = expires_at_ms.is_some().then(|| expiry(key, expires_at_ms));
     let rest = rest.into_iter().map(|step| step.into_iter().chain(expire.clone()).collect());
     for commands in std::iter::once(vec![whole]).chain(rest) {
@@ -240,10 +244,10 @@ async fn write_parts(
     Ok(())
 }
 
-/// The same where the store was found to hold something under the key already. Of a large collection, only what differs is written.
+/// Writes an item over a key whose current value and expiry time are known. For a large collection, writes only the differences.
 ///
 /// # Errors
-/// [`PutError`].
+/// Returns a [`PutError`] if the key was not restored.
 pub async fn put_over(
     store: &dyn KeyValue,
     item: &Item,
@@ -260,13 +264,13 @@ pub async fn put_over(
     commands.insert(0, vec![word("EXISTS"), item.key.clone()]);
     match carry_out(store, database, &item.key, commands).await {
         Ok(replies) if replies.first().is_some_and(|exists| exists == ":1\r\n") => Ok(()),
-        // The key has expired since it was read, or the few elements lie in more pages than one step can take.
+        // The key has expired since it was read, or the changed elements span more pages than one transaction can read.
         Ok(_) | Err(PutError::Refused(_)) => put(store, item).await,
         Err(error) => Err(error),
     }
 }
 
-/// The command that makes a key hold a value. If there is such a key already, it does so only if it `replaces` that.
+/// Builds the RESTORE command for a value. It overwrites an existing key only if `replaces` is set.
 pub(super) fn restore_command(
     key: &Bytes,
     value: &Value,
@@ -279,7 +283,7 @@ pub(super) fn restore_command(
     command
 }
 
-/// Carries out commands on a key in one step, and returns their replies.
+/// Executes commands on a key in one transaction, and returns their replies.
 async fn carry_out(
     store: &dyn KeyValue,
     database: Database,
@@ -302,36 +306,36 @@ fn refused(error: &CommandError) -> PutError {
     PutError::Refused(error.to_string())
 }
 
-/// Deletes all keys and libraries of functions of a store, and nothing that was noted in it.
+/// Deletes all keys and function libraries of a store, but not the metadata stored by `set_note`.
 ///
 /// # Errors
-/// A message. Some keys may be deleted.
+/// Returns an error message. Some keys may already have been deleted.
 pub async fn remove_all(store: &dyn KeyValue) -> Result<(), String> {
     remove_libraries(store).await?;
     let store = Store::new(store, Scope::default());
     flush(&store, None, &[]).await.map(drop).map_err(|error| error.to_string())
 }
 
-/// Deletes all libraries of functions.
+/// Deletes all function libraries.
 ///
 /// # Errors
-/// A message.
+/// Returns an error message if the deletion fails.
 pub async fn remove_libraries(store: &dyn KeyValue) -> Result<(), String> {
     Functions::default().flush(store).await.map_err(|error| error.to_string())
 }
 
-/// Loads libraries of functions, all together or else each for itself. Returns why some were refused, as those are whose names are taken,
-/// unless `replace`.
+/// Loads function libraries, atomically if possible and otherwise one by one. Returns the errors of those that were rejected, for
+/// example because the name is in use and `replace` is not set.
 ///
 /// # Errors
-/// [`RequestError`]. Some may be loaded.
+/// Returns the store's [`RequestError`]. Some libraries may already have been loaded.
 pub async fn put_libraries(
     store: &dyn KeyValue,
     codes: &[Bytes],
     replace: bool,
 ) -> Result<Vec<String>, RequestError> {
     let (functions, mut refused) = (Functions::default(), Vec::new());
-    // Together, since functions may have gone from one library to another.
+    // Load them together, because a function may have moved from one library to another.
     if replace && functions.put(store, codes).await.is_ok() {
         return Ok(refused);
     }
@@ -345,19 +349,19 @@ pub async fn put_libraries(
     Ok(refused)
 }
 
-/// Reads what was noted in a store.
+/// Reads a metadata entry stored by `set_note`.
 ///
 /// # Errors
-/// [`RequestError`].
+/// Returns the store's [`RequestError`].
 pub async fn note(store: &dyn KeyValue, name: &str) -> Result<Option<Bytes>, RequestError> {
     let found = of_scripts(store).read(&Bytes::from(name.to_owned())).await?;
     Ok(found.visible().map(|visible| visible.string()))
 }
 
-/// Notes something in a store, beside the data and out of clients' sight.
+/// Stores a metadata entry under an internal key that clients cannot see.
 ///
 /// # Errors
-/// [`RequestError`].
+/// Returns the store's [`RequestError`].
 pub async fn set_note(store: &dyn KeyValue, name: &str, text: Bytes) -> Result<(), RequestError> {
     of_scripts(store).overwrite(Bytes::from(name.to_owned()), text, None).await.map(drop)
 }

@@ -1,5 +1,5 @@
-//! Values that are written in several steps, since a transaction writes no more than some megabytes; and, where much of a value is there
-//! already, only what differs.
+//! Splits large values into several transactions, because one can write only a few megabytes. Also computes the difference
+//! between two values, so that a mostly unchanged value need not be rewritten.
 
 use super::{Entry, EntryId, Field, Group, Pending, Stream, Value};
 use crate::protocol::reply::number_text;
@@ -7,26 +7,26 @@ use bytes::Bytes;
 use std::cmp::Reverse;
 use std::collections::HashMap;
 
-/// Most bytes of one part, give or take an element, and most elements.
+/// Maximum size of one part in bytes, which its last element may exceed, and its maximum number of elements.
 const PART_BYTES: usize = 2 << 20;
 const PART_ELEMENTS: usize = 2000;
-/// Most entries that groups have not acknowledged, of all groups together, that come with the first part of a stream.
+/// Maximum number of pending entries, across all groups, in the first part of a stream.
 const PENDING_MAX: usize = 10_000;
 
-/// A word of a command.
+/// Creates a command argument from a static string.
 pub(super) fn word(word: &'static str) -> Bytes {
     Bytes::from_static(word.as_bytes())
 }
 
-/// A value in parts.
+/// A value split into parts.
 pub(super) struct Split {
-    /// What is restored first.
+    /// The first part, which is written with RESTORE.
     pub(super) first: Value,
-    /// Commands that add the others, those of each step together.
+    /// The commands that add the remaining parts, grouped by transaction.
     pub(super) rest: Vec<Vec<Vec<Bytes>>>,
 }
 
-/// Splits a value, if it is large.
+/// Splits a value into parts. A small value has only one.
 pub(super) fn split(key: &Bytes, value: &Value) -> Split {
     let add = |name: &'static str, parts: Vec<Vec<Bytes>>| {
         let command = |part: Vec<Bytes>| [vec![word(name), key.clone()], part].concat();
@@ -46,7 +46,7 @@ pub(super) fn split(key: &Bytes, value: &Value) -> Split {
         }
         Value::Hash(fields) => {
             let mut fields = fields.clone();
-            // What expires last comes first, so that the key is there until then.
+            // Write the fields that expire last first, so that the key exists until then.
             fields.sort_by_key(|field| Reverse(field.expires_at_ms.unwrap_or(u64::MAX)));
             let (first, rest) = parts(&fields, |field| field.name.len() + field.value.len());
             let together = |part: &[Field]| {
@@ -67,7 +67,7 @@ pub(super) fn split(key: &Bytes, value: &Value) -> Split {
     }
 }
 
-/// The command that sets fields, which expire at the same time.
+/// Builds the command that sets these fields, which must have the same expiry time.
 fn set_fields(key: &Bytes, fields: &[Field]) -> Vec<Bytes> {
     let number = |number: u64| Bytes::from(number.to_string());
     let mut command = match fields.first().and_then(|field| field.expires_at_ms) {
@@ -81,9 +81,9 @@ fn set_fields(key: &Bytes, fields: &[Field]) -> Vec<Bytes> {
     command
 }
 
-/// Commands that make one value of another, if they are of a kind whose elements have names and few of these differ.
+/// Returns the commands that transform `from` into `to`, if their type has named elements and only a few of them differ.
 pub(super) fn difference(key: &Bytes, from: &Value, to: &Value) -> Option<Vec<Vec<Bytes>>> {
-    // Of each name what has to be added, and the names that have to go.
+    // The command and arguments for additions, then those for removals.
     let (add, added, remove, removed) = match (from, to) {
         (Value::Set(from), Value::Set(to)) => {
             let pair = |member: &Bytes| (member.clone(), ());
@@ -112,10 +112,10 @@ pub(super) fn difference(key: &Bytes, from: &Value, to: &Value) -> Option<Vec<Ve
     (bytes <= PART_BYTES).then_some(commands)
 }
 
-/// Elements that have to be written, and names of those that have to go.
+/// The elements to write, and the names of those to remove.
 type Difference<T> = (Vec<(Bytes, T)>, Vec<Bytes>);
 
-/// What makes some elements the others; `None`: so much differs that the whole is written as soon.
+/// Computes the difference between two sets of elements. Returns `None` if it is so large that a full write is as fast.
 fn changed<T: PartialEq>(
     from: impl Iterator<Item = (Bytes, T)>,
     to: impl Iterator<Item = (Bytes, T)>,
@@ -137,7 +137,8 @@ fn bytes_of(entry: &Entry) -> usize {
     entry.fields.iter().map(Bytes::len).sum()
 }
 
-/// The groups come with the first entries. The number of the last entry is that of one that was deleted, if there is none any more.
+/// Splits a stream. The groups are restored with the first part. If the stream's last ID belongs to a deleted entry, it is
+/// reproduced by adding and deleting a placeholder.
 fn split_stream(key: &Bytes, stream: &Stream) -> Split {
     let (groups, claims) = split_groups(key, stream);
     let (first, rest) = parts(&stream.entries, bytes_of);
@@ -163,8 +164,10 @@ fn split_stream(key: &Bytes, stream: &Stream) -> Split {
     Split { first: Value::Stream(first), rest: steps }
 }
 
-/// The groups as they come with the first entries. If they have much that was given and not acknowledged, steps add that once all entries are
-/// there. They cannot add what is not in the stream any more: it comes with the groups, as far as it fits.
+/// Returns the groups to restore with the first part, and the transactions to execute after all entries are written.
+///
+/// If there are many pending entries, those transactions add them with XCLAIM. It cannot claim entries that were deleted from the
+/// stream, so these stay with the groups, up to `PENDING_MAX`.
 fn split_groups(key: &Bytes, stream: &Stream) -> (Vec<Group>, Vec<Vec<Vec<Bytes>>>) {
     let (mut groups, mut steps, mut room) = (stream.groups.clone(), Vec::new(), PENDING_MAX);
     if groups.iter().map(|group| group.pending.len()).sum::<usize>() <= room {
@@ -180,7 +183,7 @@ fn split_groups(key: &Bytes, stream: &Stream) -> (Vec<Group>, Vec<Vec<Vec<Bytes>
         group.pending = gone;
         group.pending.truncate(room);
         room -= group.pending.len();
-        // XCLAIM reads the entries, so their size counts.
+        // XCLAIM reads the entries, so their size counts towards the limit.
         let (first, rest) = parts(&there, |pending| entry(pending).map_or(0, bytes_of));
         for part in std::iter::once(first).chain(rest).filter(|part| !part.is_empty()) {
             let given = |pending: &Pending| (pending.consumer.clone(), pending.given_ms, pending.times);
@@ -191,7 +194,7 @@ fn split_groups(key: &Bytes, stream: &Stream) -> (Vec<Group>, Vec<Vec<Vec<Bytes>
     (groups, steps)
 }
 
-/// The command that gives entries to the consumer of the first, when and as often as that was given.
+/// Builds the XCLAIM that assigns these pending entries, using the consumer, delivery time and delivery count of the first.
 fn claim(key: &Bytes, group: &Bytes, pending: &[Pending]) -> Vec<Bytes> {
     let Pending { consumer, given_ms, times, .. } = &pending[0];
     let (given, times) = (Bytes::from(given_ms.to_string()), Bytes::from(times.to_string()));
@@ -200,7 +203,7 @@ fn claim(key: &Bytes, group: &Bytes, pending: &[Pending]) -> Vec<Bytes> {
     to.into_iter().chain(pending.iter().map(|pending| id(pending.id))).chain(options).collect()
 }
 
-/// The first part, and the others.
+/// Splits elements into parts. Returns the first part and the remaining ones.
 fn parts<T>(elements: &[T], bytes: impl Fn(&T) -> usize) -> (&[T], Vec<&[T]>) {
     let (mut parts, mut start, mut size) = (Vec::new(), 0, 0);
     for (at, element) in elements.iter().enumerate() {

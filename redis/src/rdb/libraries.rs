@@ -1,11 +1,11 @@
-//! Libraries of functions: in files, and together as FUNCTION DUMP returns them.
+//! The serialization of function libraries, in RDB files and in the payload of FUNCTION DUMP.
 
 use super::reader::Reader;
 use super::writer::put_string;
 use super::{DECOMPRESSED_BYTES_MAX, RdbError, VERSION_WRITTEN, checked, sealed};
 use bytes::{BufMut, Bytes, BytesMut};
 
-/// What stands before the code of a library, since Redis 7.
+/// The opcode that precedes the code of a library, since Redis 7.
 pub(super) const LIBRARY: u8 = 245;
 
 pub(super) fn put_library(to: &mut BytesMut, code: &[u8]) {
@@ -13,14 +13,14 @@ pub(super) fn put_library(to: &mut BytesMut, code: &[u8]) {
     put_string(to, code);
 }
 
-/// Libraries as FUNCTION DUMP returns them.
+/// Encodes libraries as a FUNCTION DUMP payload.
 pub(crate) fn dump_libraries<'a>(codes: impl Iterator<Item = &'a Bytes>) -> Bytes {
     let mut to = BytesMut::new();
     codes.for_each(|code| put_library(&mut to, code));
     sealed(to, VERSION_WRITTEN)
 }
 
-/// The code of each library in what FUNCTION DUMP has returned, here or at a Redis.
+/// Decodes a FUNCTION DUMP payload from Annulus or Redis into the code of each library.
 pub(crate) fn restore_libraries(payload: &[u8]) -> Result<Vec<Bytes>, RdbError> {
     let mut from = Reader::new(checked(payload)?.0).decompressing(DECOMPRESSED_BYTES_MAX);
     let mut codes = Vec::new();

@@ -1,8 +1,10 @@
-//! Redis's own format for data: what DUMP returns and RESTORE takes, and files such as `dump.rdb`.
+//! RDB, Redis's serialization format, which is used by DUMP and RESTORE and by files such as `dump.rdb`.
 //!
-//! Values are written as version 9 with plain encodings, which Redis 5 and later read; hashes of which fields expire as Redis 7.4 and
-//! later read them. Read are those of Redis up to 8.8, Valkey up to 9.1, KeyDB and Dragonfly, whatever the version says: what is of an
-//! unknown type is named. Memory grows no faster than the input: lengths in it are not trusted.
+//! Values are written as RDB version 9 with plain encodings, which Redis 5 and later can read. Hashes with expiring fields are
+//! written in the format of Redis 7.4 and later.
+//!
+//! The reader supports the types of Redis up to 8.8, Valkey up to 9.1, KeyDB and Dragonfly. It accepts any RDB version, and
+//! reports unknown types by number. Lengths in the input are not trusted, so memory use grows no faster than the input.
 
 mod compact;
 mod convert;
@@ -40,63 +42,64 @@ use crc::{CRC_64_REDIS, Crc};
 use reader::Reader;
 use value::Decoded;
 
-/// Version in which values are written.
+/// The RDB version in which values are written.
 const VERSION_WRITTEN: u16 = 9;
-/// The same of a hash of which fields expire.
+/// The RDB version in which hashes with expiring fields are written.
 const VERSION_EXPIRING: u16 = 12;
-/// From here on versions are Valkey's, which has counted by itself since its version 9.
+/// The lowest RDB version of Valkey, which has had its own version numbers since Valkey 9.
 const VALKEY_MIN: u32 = 80;
-/// Highest version that Dragonfly writes. Later ones of Redis have other types of the same numbers.
+/// The highest RDB version that Dragonfly writes. In later versions, Redis uses Dragonfly's type numbers for other types.
 const DRAGONFLY_MAX: u32 = 12;
 
-/// Most bytes that the compressed strings of a value or library have together that a client sends. No transaction writes as much.
+/// Maximum total decompressed size of the compressed strings in a value or library sent by a client. It exceeds what any
+/// transaction can write.
 const DECOMPRESSED_BYTES_MAX: u64 = 32 << 20;
 
-/// What servers note besides keys and values: names and values of their own.
+/// The opcode of an auxiliary field: a name and a value that a server records alongside the keys.
 const NOTE: u8 = 250;
-/// What modules keep with a key.
+/// The opcode of the metadata that modules attach to a key.
 const METADATA: u8 = 243;
 
 static CHECKSUM: Crc<u64> = Crc::<u64>::new(&CRC_64_REDIS);
 
-/// Why data cannot be read.
+/// An error in reading RDB data.
 #[derive(Debug, thiserror::Error)]
 pub enum RdbError {
-    /// There is less than it says.
+    /// The data is truncated.
     #[error("the data ends too early")]
     Truncated,
-    /// It is not what Redis writes.
+    /// The data is malformed.
     #[error("the data is damaged: {0}")]
     Damaged(&'static str),
-    /// What it says and its checksum do not agree.
+    /// The checksum does not match the data.
     #[error("the data is damaged: its checksum is wrong")]
     Checksum,
-    /// It may have come with a newer server, or with one that is not known here.
+    /// The value's type is unknown. It may come from a newer or unsupported server.
     #[error("its type {0} is not known here")]
     UnknownType(u8),
-    /// The same in a file, of which nothing more can be read.
+    /// A key in a file has an unknown type, so the rest of the file cannot be read.
     #[error(
         "key {key:?} has the type {kind}, which is not known here. Nothing tells where it ends, so the keys behind it cannot be \
          read; delete it where it comes from, and save again"
     )]
     UnknownKey {
-        /// Name of the key.
+        /// The key's name.
         key: String,
-        /// Its type.
+        /// The number of its type.
         kind: u8,
     },
-    /// The same of what is no key.
+    /// An opcode is unknown, so the rest of the data cannot be read.
     #[error("there is a part of the kind {0}, which is not known here, so the keys behind it cannot be read")]
     UnknownPart(u8),
-    /// Only another server can hold a value like this.
+    /// The value is valid, but only other servers can store it.
     #[error("{0} cannot be stored here")]
     Foreign(String),
-    /// It cannot be read from where it is.
+    /// Reading from the source failed.
     #[error("the data cannot be read: {0}")]
     Io(#[from] std::io::Error),
 }
 
-/// A value as DUMP returns it.
+/// Encodes a value as a DUMP payload.
 #[must_use]
 pub fn dump(value: &Value) -> Bytes {
     let mut to = BytesMut::new();
@@ -104,7 +107,7 @@ pub fn dump(value: &Value) -> Bytes {
     sealed(to, if value.has_expiring_fields() { VERSION_EXPIRING } else { VERSION_WRITTEN })
 }
 
-/// Data with its version and its checksum behind it.
+/// Appends the RDB version and the checksum to the data.
 fn sealed(mut data: BytesMut, version: u16) -> Bytes {
     data.put_u16_le(version);
     let checksum = CHECKSUM.checksum(&data);
@@ -112,7 +115,7 @@ fn sealed(mut data: BytesMut, version: u16) -> Bytes {
     data.freeze()
 }
 
-/// The data and its version, if the checksum is right.
+/// Verifies a payload's checksum, and returns its data and RDB version.
 fn checked(payload: &[u8]) -> Result<(&[u8], u32), RdbError> {
     let (checked, checksum) = payload.split_last_chunk::<8>().ok_or(RdbError::Checksum)?;
     let (data, version) = checked.split_last_chunk::<2>().ok_or(RdbError::Checksum)?;
@@ -122,24 +125,24 @@ fn checked(payload: &[u8]) -> Result<(&[u8], u32), RdbError> {
     }
 }
 
-/// The value in what DUMP has returned, here or at a Redis.
+/// Decodes a DUMP payload from Annulus or Redis.
 ///
 /// # Errors
-/// [`RdbError`]
+/// Returns an [`RdbError`] if the payload is invalid or Annulus cannot store the value.
 pub fn restore(payload: &[u8]) -> Result<Value, RdbError> {
     let Decoded { mut value, expiring } = decode(payload, DECOMPRESSED_BYTES_MAX)?;
     match value.expire(expiring, 0) {
         0 => Ok(value),
-        // Nobody would be told that they do not expire any more.
+        // Reject the value, because the client would not learn that its members no longer expire.
         _ => Err(RdbError::Foreign(String::from("a set with members that expire by themselves"))),
     }
 }
 
-/// The same at some time, in milliseconds since 1970, for who tells of members that do not expire by themselves any more. The number is how
-/// many do not; those that have expired are left out. It is from a Redis, whose values may be of any size.
+/// Decodes a DUMP payload from a Redis server, without a size limit. Omits the members that have expired by `now_ms`, in
+/// milliseconds since 1970. Also returns how many members lost their own expiry times, for the caller to report.
 ///
 /// # Errors
-/// [`RdbError`]
+/// Returns an [`RdbError`] if the payload is invalid or Annulus cannot store the value.
 pub fn restore_at(payload: &[u8], now_ms: u64) -> Result<(Value, u64), RdbError> {
     let Decoded { mut value, expiring } = decode(payload, u64::MAX)?;
     let lasting = value.expire(expiring, now_ms);
@@ -155,7 +158,7 @@ fn decode(payload: &[u8], decompressed_bytes_max: u64) -> Result<Decoded, RdbErr
         kind = from.byte()?;
     }
     let decoded = value::read(&mut from, kind, version)?;
-    // KeyDB notes behind a value when it was written.
+    // KeyDB appends an auxiliary field with the time at which the value was written.
     while let Some(next) = from.byte_or_end()? {
         if next != NOTE {
             return Err(RdbError::Damaged("there is more than a value"));

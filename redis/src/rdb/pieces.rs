@@ -1,11 +1,11 @@
-//! Writing a file piece by piece: pieces may be made side by side, and put one behind the other.
+//! Writes an RDB file in pieces, which can be built concurrently and then concatenated.
 
 use super::libraries::put_library;
 use super::writer::{put_length, put_string, put_value};
 use super::{CHECKSUM, VERSION_WRITTEN, Value};
 use bytes::{BufMut, Bytes, BytesMut};
 
-/// Some keys of a file.
+/// A section of an RDB file that contains some of its keys.
 #[derive(Debug, Default)]
 pub struct Piece {
     bytes: BytesMut,
@@ -14,13 +14,13 @@ pub struct Piece {
 }
 
 impl Piece {
-    /// Adds a key, which is in no other piece. `expires_at_ms`: in milliseconds since 1970.
+    /// Adds a key, which must not be in any other piece. `expires_at_ms` is in milliseconds since 1970.
     pub fn push(&mut self, database: u64, key: &[u8], value: &Value, expires_at_ms: Option<u64>) {
         self.push_uncounted(database, key, value, expires_at_ms);
         self.keys += 1;
     }
 
-    /// The same of one that is not counted among its [keys](Piece::keys).
+    /// Adds a key without counting it in [`keys`](Piece::keys).
     pub fn push_uncounted(&mut self, database: u64, key: &[u8], value: &Value, expires_at_ms: Option<u64>) {
         let to = &mut self.bytes;
         if self.database.replace(database) != Some(database) {
@@ -31,7 +31,7 @@ impl Piece {
             to.put_u8(252);
             to.put_u64_le(at_ms);
         }
-        // The encoding comes before the key, and the value behind it.
+        // The type byte precedes the key, and the rest of the value follows it.
         let mut encoded = BytesMut::new();
         put_value(&mut encoded, value);
         to.put_slice(&encoded[..1]);
@@ -39,41 +39,41 @@ impl Piece {
         to.put_slice(&encoded[1..]);
     }
 
-    /// Adds a library of functions, of which there is no other with the same name. Redis 7 and later read it.
+    /// Adds a function library, whose name must be unique in the file. Only Redis 7 and later can read it.
     pub fn push_library(&mut self, code: &[u8]) {
         put_library(&mut self.bytes, code);
     }
 
-    /// How many bytes it has.
+    /// Returns the size in bytes.
     #[must_use]
     pub fn len(&self) -> usize {
         self.bytes.len()
     }
 
-    /// Whether there is nothing in it.
+    /// Whether the piece is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.bytes.is_empty()
     }
 
-    /// How many keys it has.
+    /// Returns the number of keys.
     #[must_use]
     pub fn keys(&self) -> u64 {
         self.keys
     }
 
-    /// What is to be written.
+    /// Returns the bytes to write to the file.
     #[must_use]
     pub fn into_bytes(self) -> Bytes {
         self.bytes.freeze()
     }
 }
 
-/// A file that is being written: what comes before and after the pieces.
+/// Produces the header and trailer of an RDB file, and computes its checksum.
 pub struct FileWriter(crc::Digest<'static, u64>);
 
 impl FileWriter {
-    /// A new file, and its first bytes.
+    /// Starts a file. Returns the writer and the header.
     #[must_use]
     pub fn begin() -> (Self, Bytes) {
         let mut file = Self(CHECKSUM.digest());
@@ -82,12 +82,12 @@ impl FileWriter {
         (file, first)
     }
 
-    /// Takes note of what is written next.
+    /// Adds the next piece of the file to the checksum.
     pub fn add(&mut self, piece: &[u8]) {
         self.0.update(piece);
     }
 
-    /// The last bytes.
+    /// Returns the trailer: the end-of-file opcode and the checksum.
     #[must_use]
     pub fn end(mut self) -> Bytes {
         let mut last = BytesMut::new();

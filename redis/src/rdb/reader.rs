@@ -1,21 +1,21 @@
-//! Lengths, numbers and strings as all values have them.
+//! Reads the primitives of the RDB format: lengths, integers and strings.
 
 use super::{CHECKSUM, RdbError};
 use bytes::Bytes;
 use std::io::{ErrorKind, Read};
 
-/// Bytes that are held while others are passed over.
+/// Maximum number of bytes to buffer while skipping data.
 const PASSED_AT_ONCE: u64 = 1 << 20;
 
-/// Reads from memory or a file, and adds up the checksum of what was read.
+/// Reads from memory or a file, and maintains a running checksum.
 pub(super) struct Reader<R> {
     from: R,
     checksum: crc::Digest<'static, u64>,
-    /// How many bytes strings may still have that are compressed.
+    /// The remaining budget for the decompressed size of compressed strings, in bytes.
     decompressed_bytes_left: u64,
 }
 
-/// A length, or how a string is encoded instead.
+/// A length, or the identifier of a special string encoding.
 enum Length {
     Plain(u64),
     Encoded(u8),
@@ -26,12 +26,12 @@ impl<R: Read> Reader<R> {
         Self { from, checksum: CHECKSUM.digest(), decompressed_bytes_left: u64::MAX }
     }
 
-    /// The same for data of a client: a few bytes can be decompressed to a hundred times as many.
+    /// Limits the total decompressed size. Data from clients needs this, because it can expand a hundredfold.
     pub(super) fn decompressing(self, bytes_max: u64) -> Self {
         Self { decompressed_bytes_left: bytes_max, ..self }
     }
 
-    /// The checksum of all that was read so far.
+    /// Returns the checksum of all bytes read so far.
     pub(super) fn checksum(&self) -> u64 {
         self.checksum.clone().finalize()
     }
@@ -55,7 +55,7 @@ impl<R: Read> Reader<R> {
         Ok(u64::from_le_bytes(self.array()?))
     }
 
-    /// So many bytes. Memory is taken as they come, since the length may be wrong.
+    /// Reads exactly `length` bytes. The length is not trusted, so memory is allocated only as data arrives.
     pub(super) fn bytes(&mut self, length: u64) -> Result<Bytes, RdbError> {
         let bytes = self.bytes_at_most(length)?;
         if (bytes.len() as u64) < length { Err(RdbError::Truncated) } else { Ok(bytes) }
@@ -68,7 +68,7 @@ impl<R: Read> Reader<R> {
         Ok(Bytes::from(bytes))
     }
 
-    /// Passes over so many bytes.
+    /// Skips `length` bytes.
     pub(super) fn pass(&mut self, mut length: u64) -> Result<(), RdbError> {
         while length > 0 {
             let part = length.min(PASSED_AT_ONCE);
@@ -97,7 +97,7 @@ impl<R: Read> Reader<R> {
         }
     }
 
-    /// A string, of which numbers are written as such and others may be compressed.
+    /// Reads a string, which may be encoded as an integer or compressed.
     pub(super) fn string(&mut self) -> Result<Bytes, RdbError> {
         match self.any_length()? {
             Length::Plain(length) => self.bytes(length),
@@ -115,7 +115,7 @@ impl<R: Read> Reader<R> {
         }
     }
 
-    /// Elements behind their number, each read the same way.
+    /// Reads a count, and then that many elements with `read`.
     pub(super) fn several<T>(
         &mut self,
         mut read: impl FnMut(&mut Self) -> Result<T, RdbError>,
@@ -124,18 +124,18 @@ impl<R: Read> Reader<R> {
         (0..count).map(|_| read(self)).collect()
     }
 
-    /// The next byte; `None`: there is nothing left.
+    /// Reads the next byte, or returns `None` at the end of the input.
     pub(super) fn byte_or_end(&mut self) -> Result<Option<u8>, RdbError> {
         Ok(self.bytes_at_most(1)?.first().copied())
     }
 }
 
-/// A number as clients read it.
+/// Formats an integer in decimal, as clients see it.
 pub(super) fn text(number: impl Into<i64>) -> Bytes {
     Bytes::from(number.into().to_string())
 }
 
-/// Marc Lehmann's LZF: runs of plain bytes, and references to what came before.
+/// Decompresses Marc Lehmann's LZF format, which consists of literal runs and back-references.
 fn decompress(mut from: &[u8], length: u64) -> Result<Bytes, RdbError> {
     const DAMAGED: RdbError = RdbError::Damaged("a string that cannot be decompressed");
     let mut to: Vec<u8> = Vec::new();
@@ -156,7 +156,7 @@ fn decompress(mut from: &[u8], length: u64) -> Result<Bytes, RdbError> {
         from = rest;
         let distance = (usize::from(control & 0x1f) << 8 | usize::from(low)) + 1;
         let start = to.len().checked_sub(distance).ok_or(DAMAGED)?;
-        // Byte by byte: what is referred to may end in what is written just now.
+        // Copy byte by byte, because the source may overlap the bytes being written.
         for at in start..start + count {
             to.push(to[at]);
         }

@@ -1,4 +1,4 @@
-//! Streams: entries in listpacks of many, then what is known of the whole, and the groups of consumers.
+//! The RDB encoding of streams: listpacks of entries, then the stream's metadata, then its consumer groups.
 
 use super::RdbError;
 use super::compact::{Element, listpack, put_listpack};
@@ -12,94 +12,95 @@ use std::collections::HashMap;
 use std::io::Read;
 
 const DAMAGED: RdbError = RdbError::Damaged("a stream that cannot be read");
-/// The entry was deleted.
+/// The flag of a deleted entry.
 const DELETED: i64 = 1;
-/// Its fields have the names of the first entry's.
+/// The flag of an entry that has the same field names as the listpack's master entry.
 const SAME_NAMES: i64 = 2;
-/// Entries written into one listpack.
+/// Maximum number of entries to write to one listpack.
 const ENTRIES_MAX: usize = 100;
 
-/// A stream. As a message it is what the first release stores.
+/// A complete stream. Its protobuf encoding is also the storage format of the first release.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Stream {
-    /// In ascending order.
+    /// The entries, in ascending ID order.
     #[prost(message, repeated, tag = "1")]
     pub entries: Vec<Entry>,
-    /// That of the last entry that was added.
+    /// The ID of the last entry that was added.
     #[prost(message, required, tag = "2")]
     pub last: EntryId,
-    /// Groups of consumers.
+    /// The consumer groups.
     #[prost(message, repeated, tag = "3")]
     pub groups: Vec<Group>,
-    /// How many entries were ever added, as far as known.
+    /// Total number of entries ever added, as far as it is known.
     #[prost(uint64, tag = "4")]
     pub added: u64,
-    /// The highest of those that were deleted, as far as known. The first release does not know it.
+    /// The highest ID of any deleted entry, as far as it is known. The first release does not record it.
     #[prost(message, required, tag = "5")]
     pub max_deleted: EntryId,
 }
 
-/// An entry.
+/// A stream entry.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Entry {
-    /// Its number.
+    /// The entry's ID.
     #[prost(message, required, tag = "1")]
     pub id: EntryId,
-    /// Names and values in turn.
+    /// Alternating field names and values.
     #[prost(bytes = "bytes", repeated, tag = "2")]
     pub fields: Vec<Bytes>,
 }
 
-/// A group of consumers.
+/// A consumer group.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Group {
-    /// Its name.
+    /// The group's name.
     #[prost(bytes = "bytes", tag = "1")]
     pub name: Bytes,
-    /// The last entry that any of them was given.
+    /// The last delivered ID.
     #[prost(message, required, tag = "2")]
     pub last: EntryId,
-    /// What was given and not acknowledged, in ascending order.
+    /// The pending entries list, in ascending ID order.
     #[prost(message, repeated, tag = "3")]
     pub pending: Vec<Pending>,
-    /// Those who were heard of.
+    /// The group's consumers.
     #[prost(message, repeated, tag = "4")]
     pub consumers: Vec<Consumer>,
-    /// How many entries they were given, of all that were ever added; 0: that is not known yet.
+    /// The entries-read counter: how many of all entries ever added were delivered to the group. 0 means not yet known.
     #[prost(uint64, tag = "5")]
     pub read: u64,
 }
 
-/// An entry that was given and not acknowledged.
+/// A pending entry: one that was delivered but not yet acknowledged.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Pending {
-    /// The entry.
+    /// The entry's ID.
     #[prost(message, required, tag = "1")]
     pub id: EntryId,
-    /// Who has it.
+    /// The name of the consumer that owns it.
     #[prost(bytes = "bytes", tag = "2")]
     pub consumer: Bytes,
-    /// When it was given last, in milliseconds since 1970.
+    /// The time of the last delivery, in milliseconds since 1970.
     #[prost(uint64, tag = "3")]
     pub given_ms: u64,
-    /// How often it was given.
+    /// The delivery count.
     #[prost(uint64, tag = "4")]
     pub times: u64,
 }
 
-/// A consumer.
+/// A consumer in a group.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Consumer {
-    /// Its name.
+    /// The consumer's name.
     #[prost(bytes = "bytes", tag = "1")]
     pub name: Bytes,
-    /// When it was heard of last, in milliseconds since 1970.
+    /// When the consumer was last seen, in milliseconds since 1970.
     #[prost(uint64, tag = "2")]
     pub seen_ms: u64,
 }
 
 impl Stream {
-    /// Whether clients find the same entries, and groups with the same consumers that were given the same.
+    /// Whether both streams have the same entries, last ID, groups, consumers and pending entries. Delivery and seen times are
+    /// ignored.
     pub(super) fn is_same(&self, other: &Self) -> bool {
         let groups = |stream: &Self| {
             let given = |group: &Group| {
@@ -117,14 +118,14 @@ impl Stream {
     }
 }
 
-/// Reads a stream in one of its encodings, each of which has more at the end of each part.
+/// Reads a stream in any of its encodings. Each newer encoding appends fields to the sections of the previous one.
 pub(super) fn read<R: Read>(from: &mut Reader<R>, kind: u8) -> Result<Stream, RdbError> {
     let entries = from.several(|from| part(from.string()?, from.string()?))?.concat();
-    // Release candidates of Redis 5 could write another length than there are entries.
+    // Release candidates of Redis 5 could write a length that differs from the number of entries.
     let mut added = from.length()?.max(entries.len() as u64);
     let (last, mut max_deleted) = (id(from)?, EntryId::MIN);
     if kind >= 19 {
-        // The first entry.
+        // The ID of the first entry.
         id(from)?;
         (max_deleted, added) = (id(from)?, from.length()?);
     }
@@ -135,9 +136,9 @@ pub(super) fn read<R: Read>(from: &mut Reader<R>, kind: u8) -> Result<Stream, Rd
     Ok(Stream { entries, last, max_deleted, added, groups })
 }
 
-/// By these, a Redis since 8.6 knows what it was sent already.
+/// Skips the state of idempotent producers, with which Redis 8.6 and later detect duplicate entries.
 fn pass_over_producers<R: Read>(from: &mut Reader<R>) -> Result<(), RdbError> {
-    // For how long, and how many of each.
+    // The retention time, and the maximum number of IDs for each producer.
     id(from)?;
     for _ in 0..from.length()? {
         from.string()?;
@@ -146,7 +147,7 @@ fn pass_over_producers<R: Read>(from: &mut Reader<R>) -> Result<(), RdbError> {
             id(from)?;
         }
     }
-    // How many there were, and how many were sent twice.
+    // The counters of added and duplicate entries.
     id(from).map(drop)
 }
 
@@ -154,7 +155,7 @@ fn id<R: Read>(from: &mut Reader<R>) -> Result<EntryId, RdbError> {
     Ok(EntryId { ms: from.length()?, sequence: from.length()? })
 }
 
-/// Entries whose numbers are told by their distance to a first one.
+/// Decodes a listpack of entries, whose IDs are stored as deltas from the master ID `first`.
 fn part(first: Bytes, entries: Bytes) -> Result<Vec<Entry>, RdbError> {
     let first = EntryId::from_bytes(*first.first_chunk().ok_or(DAMAGED)?);
     let mut elements = listpack(entries)?.into_iter();
@@ -163,7 +164,7 @@ fn part(first: Bytes, entries: Bytes) -> Result<Vec<Entry>, RdbError> {
     let (there, deleted) = (unsigned(number(next()?)?)?, unsigned(number(next()?)?)?);
     let names = unsigned(number(next()?)?)?;
     let names = (0..names).map(|_| next()).collect::<Result<Vec<_>, _>>()?;
-    // The end of the names.
+    // The terminator of the master entry.
     next()?;
     let mut entries = Vec::new();
     for _ in 0..there.checked_add(deleted).ok_or(DAMAGED)? {
@@ -178,7 +179,7 @@ fn part(first: Bytes, entries: Bytes) -> Result<Vec<Entry>, RdbError> {
                 fields.extend([next()?, next()?]);
             }
         }
-        // How many elements it has, for those who read backwards.
+        // The entry's element count, for backward traversal.
         next()?;
         if flags & DELETED == 0 {
             let ms = first.ms.wrapping_add_signed(after_ms);
@@ -195,9 +196,9 @@ fn unsigned(number: i64) -> Result<u64, RdbError> {
 
 fn group<R: Read>(from: &mut Reader<R>, kind: u8, entries: &[Entry]) -> Result<Group, RdbError> {
     let (name, last) = (from.string()?, id(from)?);
-    // -1 where it cannot be told.
+    // -1 means that the counter is unknown.
     let read = if kind >= 19 { Some(from.length()?).filter(|read| *read != u64::MAX) } else { None };
-    // Where it is not known: what is left of the entries up to there.
+    // If it is unknown, count the remaining entries up to the last delivered ID.
     let read = read.unwrap_or_else(|| entries.partition_point(|entry| entry.id <= last) as u64);
     let mut pending = from.several(|from| {
         let id = EntryId::from_bytes(from.array()?);
@@ -207,7 +208,7 @@ fn group<R: Read>(from: &mut Reader<R>, kind: u8, entries: &[Entry]) -> Result<G
     let mut consumers = from.several(|from| {
         let consumer = Consumer { name: from.string()?, seen_ms: from.u64_le()? };
         if kind >= 21 {
-            // When it was given something last.
+            // The consumer's active time, when it last received an entry.
             from.u64_le()?;
         }
         for _ in 0..from.length()? {
@@ -217,11 +218,11 @@ fn group<R: Read>(from: &mut Reader<R>, kind: u8, entries: &[Entry]) -> Result<G
         Ok(consumer)
     })?;
     if kind >= 27 {
-        // Entries that consumers have given back.
+        // Entries that consumers have released.
         let count = from.length()?;
         from.pass(count.saturating_mul(16))?;
     }
-    // What no consumer has, one without a name has here: so it can be claimed.
+    // Assign unowned pending entries to a consumer with an empty name, so that they can be claimed.
     let is_orphan = |pending: &Pending| pending.consumer.is_empty();
     if pending.iter().any(is_orphan) && consumers.iter().all(|consumer| !consumer.name.is_empty()) {
         consumers.push(Consumer::default());
@@ -229,7 +230,7 @@ fn group<R: Read>(from: &mut Reader<R>, kind: u8, entries: &[Entry]) -> Result<G
     Ok(Group { name, last, pending, consumers, read })
 }
 
-/// Writes a stream in its first encoding, which Redis 5 reads.
+/// Writes a stream in the original encoding, which Redis 5 and later can read.
 pub(super) fn put(to: &mut BytesMut, stream: &Stream) {
     put_length(to, stream.entries.len().div_ceil(ENTRIES_MAX));
     for part in stream.entries.chunks(ENTRIES_MAX) {
@@ -262,7 +263,7 @@ fn put_part(to: &mut BytesMut, entries: &[Entry]) {
     let first = entries.first().map_or(EntryId::MIN, |entry| entry.id);
     put_string(to, &first.to_bytes());
     let number = |number: usize| Element::Number(i64::try_from(number).unwrap_or(i64::MAX));
-    // How many are there and deleted, no names that they share, and the end of these.
+    // The master entry: the numbers of live and deleted entries, zero shared field names, and the terminator.
     let mut elements = vec![number(entries.len()), number(0), number(0), number(0)];
     for entry in entries {
         let after = |own: u64, first: u64| Element::Number(own.wrapping_sub(first).cast_signed());

@@ -1,6 +1,7 @@
-//! What was taken from keys for another hash slot, while a backup was under way: the backup has it where it was.
+//! Returns values to their source keys in a backup, if a transfer moved them to another hash slot while the backup was running.
 //!
-//! Whether it has it in the other slot as well is not asked. So each slot is complete by itself, and its files are those of any Redis.
+//! The backup may also contain them in the destination slot, which is not checked. Each slot is therefore complete on its own,
+//! and its files are standard RDB files.
 
 use super::{Item, Value};
 use crate::database::Database;
@@ -9,41 +10,43 @@ use bytes::Bytes;
 use dynamo::object::{Kind, Object};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-/// So much of the name of a key is in that of what cannot go back to it.
+/// Maximum number of bytes of a source key's name to include in the fallback key, which is used if a value cannot be returned to
+/// its source.
 const NAME_BYTES_MAX: usize = 200;
 
-/// That of some hash slots. It is shown all of their objects, then those of its [sources](Taken::sources), and then the
-/// [items](Taken::give_back) that had to wait, by their [turn](Taken::turn).
+/// The values that transfers have taken from some hash slots. The caller passes it all objects of those slots, then the objects
+/// of its [sources](Taken::sources), and then the deferred [items](Taken::give_back) in the order of their [turn](Taken::turn).
 pub struct Taken {
     backup: Option<u64>,
-    /// By the key under which it is hidden.
+    /// The origin of each taken value, by the hidden key that holds the value.
     origins: HashMap<Bytes, Origin>,
-    /// Sources that hold nothing.
+    /// The source keys that have no value.
     free: BTreeSet<Bytes>,
-    /// Elements that have yet to go back, by their source and its kind.
+    /// The elements still to be returned, by source key and data type.
     elements: BTreeMap<(Bytes, Kind), Vec<Element>>,
 }
 
-/// Of a list or a set.
+/// An element of a list or set, with its origin.
 type Element = (Origin, Bytes);
 
-/// When the item of an object is made, of those that wait: the highest first.
+/// The order in which deferred objects are converted to items. The highest value comes first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Turn {
-    /// After all elements.
+    /// A whole key, converted after all elements.
     Key,
-    /// Before the key that it goes back to.
+    /// A taken element, converted before the key to which it is returned.
     Element,
 }
 
 impl Taken {
-    /// `backup`: its [number](crate::Backups). Without one, only what is on its way goes back.
+    /// Creates an empty set for the backup with this [number](crate::Backups). Without a number, only the values of in-flight
+    /// transfers are returned to their sources.
     #[must_use]
     pub fn new(backup: Option<u64>) -> Self {
         Self { backup, origins: HashMap::new(), free: BTreeSet::new(), elements: BTreeMap::new() }
     }
 
-    /// Takes note of an object that may say where something is from.
+    /// Records the origin of a taken value, if the object is the note of a transfer.
     pub fn add(&mut self, stored: &Bytes, object: &Object) {
         if let Some((content, origin)) = Origin::of(stored, object, self.backup) {
             self.free.insert(origin.source.clone());
@@ -51,30 +54,30 @@ impl Taken {
         }
     }
 
-    /// Whether a key holds what was taken from another.
+    /// Whether a key holds a value that a transfer has taken from another key.
     #[must_use]
     pub fn is_content(stored: &[u8]) -> bool {
         is_content(stored)
     }
 
-    /// Whether elements may go back to a key that holds this.
+    /// Whether taken elements could be returned to a key with this object, which must be a list or a set.
     #[must_use]
     pub fn may_be_source(object: &Object) -> bool {
         object.visible(0).is_some_and(|visible| matches!(visible.kind, Kind::List | Kind::Set))
     }
 
-    /// The keys from which something was taken, as they are stored.
+    /// Returns the stored keys from which values were taken.
     #[must_use]
     pub fn sources(&self) -> Vec<Bytes> {
         self.free.iter().cloned().collect()
     }
 
-    /// One of them holds something.
+    /// Records that a source key has a value.
     pub fn occupy(&mut self, source: &Bytes) {
         self.free.remove(source);
     }
 
-    /// The turn of a key; `None`: it holds what was kept for other backups.
+    /// Returns when to convert a key, or `None` if its value is retained only for other backups.
     #[must_use]
     pub fn turn(&self, stored: &[u8]) -> Option<Turn> {
         match self.origins.get(stored) {
@@ -84,7 +87,7 @@ impl Taken {
         }
     }
 
-    /// An item as the backup has it; `None`: it becomes a part of another one.
+    /// Returns an item as it belongs in the backup, or `None` if it will be merged into another item.
     pub fn give_back(&mut self, mut item: Item) -> Option<Item> {
         if item.database == u64::from(Database::OF_TRANSFERS.number()) {
             let origin = self.origins.remove(&Database::OF_TRANSFERS.stored(&item.key))?;
@@ -104,7 +107,7 @@ impl Taken {
         Some(item)
     }
 
-    /// The next collection of elements that were left over after all items.
+    /// Returns the next collection of elements that were not merged into any item.
     pub fn left_over(&mut self) -> Option<Item> {
         let ((_, kind), elements) = self.elements.pop_first()?;
         let (database, key) = self.place(&elements.first()?.0);
@@ -113,7 +116,7 @@ impl Taken {
         Some(Item { database, key, value: Ok(value), expires_at_ms: None })
     }
 
-    /// The database and name for something: those of its source, if that holds nothing else.
+    /// Returns the database and key for a taken value: its source key if that is free, and otherwise a fallback key.
     fn place(&mut self, Origin { source, id, .. }: &Origin) -> (u64, Bytes) {
         let (database, name) = Database::of_stored(source);
         let beside =
@@ -130,7 +133,8 @@ fn elements_of(item: &mut Item) -> Option<(Kind, &mut Vec<Bytes>)> {
     }
 }
 
-/// A list with elements at the ends that they were taken from, or a set with its members.
+/// Returns taken elements to a collection: list elements to the end from which they were taken, and set members unless they are
+/// present.
 fn joined(there: Vec<Bytes>, mut taken: Vec<Element>) -> Vec<Bytes> {
     taken.sort_by_key(|(origin, _)| origin.begun_ms);
     let of = |part| taken.iter().filter(move |(origin, _)| origin.part == part).map(|(_, element)| element);

@@ -46,14 +46,14 @@ fn all_kinds() -> Vec<Value> {
 }
 
 #[test]
-fn what_is_dumped_can_be_restored() {
+fn dump_and_restore_round_trip() {
     for value in all_kinds() {
         assert_eq!(restore(&dump(&value)).unwrap(), value);
     }
 }
 
 #[test]
-fn damage_is_found_and_never_a_panic() {
+fn corruption_is_detected_and_never_causes_a_panic() {
     for value in all_kinds() {
         let payload = dump(&value);
         for at in (0..payload.len()).step_by(payload.len() / 300 + 1) {
@@ -61,7 +61,7 @@ fn damage_is_found_and_never_a_panic() {
             damaged[at] ^= 0x55;
             assert!(restore(&damaged).is_err(), "the checksum tells");
             assert!(restore(&payload[..at]).is_err());
-            // With a checksum that is right, as somebody could write it.
+            // Also try it with a valid checksum, which a client could compute.
             let checksum = CHECKSUM.checksum(&damaged[..payload.len() - 8]);
             damaged.truncate(payload.len() - 8);
             damaged.extend(checksum.to_le_bytes());
@@ -70,16 +70,16 @@ fn damage_is_found_and_never_a_panic() {
     }
 }
 
-/// Encodings that only older and newer versions of Redis write, byte by byte as its sources describe them.
+/// Covers the encodings that only older or newer Redis versions write. The bytes are written by hand from Redis's source code.
 #[test]
 fn every_encoding_is_read() {
     let text = |text: &str| Bytes::from(text.to_owned());
     let texts = |all: &[&str]| all.iter().map(|one| text(one)).collect::<Vec<_>>();
     let pairs =
         |all: &[(&str, &str)]| all.iter().map(|(name, value)| (text(name), text(value))).collect::<Vec<_>>();
-    // "a" 5 300 "b": each element has the length of the one before it in front.
+    // "a" 5 300 "b": each element is preceded by the length of the previous one.
     let ziplist = b"\x19\0\0\0\x11\0\0\0\x04\0\0\x01a\x03\xf6\x02\xc0\x2c\x01\x04\x01b\xff";
-    // The same, with the length of each element behind it.
+    // The same elements, each followed by its own length.
     let listpack = b"\x12\0\0\0\x04\0\x81a\x02\x05\x01\xc1\x2c\x02\x81b\x02\xff";
     let numbers = b"\x1b\0\0\0\x05\0\xdf\xff\x02\xf1\0\x80\x03\xf2\0\0\x80\x04\xf3\0\0\0\x80\x05\0\x01\xff";
     let expiring = |expiry: u8| {
@@ -138,11 +138,11 @@ fn every_encoding_is_read() {
     }
 }
 
-/// Lists of two strings, each of which is the letter a again and again.
+/// Each payload is a list of two compressed strings that repeat the letter a.
 #[test]
-fn a_client_cannot_have_much_decompressed() {
+fn decompressed_size_of_client_payloads_is_limited() {
     let list = |repeated: usize| {
-        // 264 more of them in every three bytes.
+        // Every three compressed bytes expand to 264 bytes.
         let compressed = [&b"\0a"[..], &b"\xe0\xff\0".repeat(repeated)].concat();
         let mut list = BytesMut::from(&b"\x01\x02"[..]);
         for _ in 0..2 {
@@ -160,7 +160,7 @@ fn a_client_cannot_have_much_decompressed() {
 }
 
 #[test]
-fn a_file_becomes_commands_and_what_does_not_is_told() {
+fn file_is_converted_to_commands_and_skipped_keys_are_reported() {
     let mut file = BytesMut::from(&b"REDIS0011"[..]);
     let put = |file: &mut BytesMut, bytes: &[u8], strings: &[&str]| {
         file.put_slice(bytes);
@@ -213,12 +213,12 @@ fn a_file_becomes_commands_and_what_does_not_is_told() {
     assert!(matches!(damaged, Err(RdbError::Checksum)), "{damaged:?}");
 }
 
-/// A file with these parts, without a checksum.
+/// Builds an RDB file from these records, without a checksum.
 fn file_of(magic: &str, parts: &[&[u8]]) -> Vec<u8> {
     [magic.as_bytes(), &parts.concat(), b"\xff", &[0; 8]].concat()
 }
 
-/// All keys of a file at a time, each with how many of its members stay that would have expired.
+/// Reads all keys of a file as of `now_ms`, each with the number of its members that lost their expiry times.
 fn items(file: &[u8], now_ms: u64) -> Result<Vec<(Item, u64)>, RdbError> {
     let (mut file, mut items) = (File::open(file)?.at(now_ms), Vec::new());
     while let Some(item) = file.next_item()? {
@@ -227,9 +227,9 @@ fn items(file: &[u8], now_ms: u64) -> Result<Vec<(Item, u64)>, RdbError> {
     Ok(items)
 }
 
-/// A hash with the fields a, which expires at 1,900,000,000,123, and b, as servers have dumped it.
+/// Each payload is a server's dump of a hash with two fields: a, which expires at 1,900,000,000,123, and b.
 #[test]
-fn fields_that_expire_by_themselves_are_read_from_every_server() {
+fn expiring_fields_are_read_in_every_servers_format() {
     let of_valkey = b"\x16\x02\x01a\xc0\x01{8\xd3`\xba\x01\0\0\x01b\xc0\x02\xff\xff\xff\xff\xff\xff\xff\xffP\0\xd42\xad\xd5\x96\x9d0>";
     let of_redis = b"\x19{8\xd3`\xba\x01\0\0\x1d\x1d\0\0\0\x06\0\x81a\x02\x01\x01\xf4{8\xd3`\xba\x01\0\0\t\x81b\x02\x02\x01\0\x01\xff\x0c\0\x07\xd3<\xf6\xb3\xbaN\xe7";
     let field =
@@ -253,7 +253,7 @@ fn fields_that_expire_by_themselves_are_read_from_every_server() {
         ("REDIS0012", 24, [&at(1_900_000_000_120)[..], b"\x02\x04", a, b"\0", b].concat()),
         ("REDIS0012", 23, triples),
         ("REDIS0012", 22, [&b"\x02"[..], &absolute, a, b"\0", b].concat()),
-        // Seconds since the epoch of its own.
+        // Dragonfly counts seconds since its own epoch.
         ("REDIS0009", 31, [&b"\x02"[..], a, b"\x09224790400", b, b"\xc0\xff"].concat()),
         ("REDIS0009", 32, b"\x02\x01a\x09224790400\x01b\xc0\xff".to_vec()),
     ];
@@ -271,7 +271,7 @@ fn fields_that_expire_by_themselves_are_read_from_every_server() {
             assert_eq!((before, after), ((members(&["a", "b"]), 1), (members(&["b"]), 0)));
             continue;
         }
-        // Dragonfly counts seconds.
+        // Dragonfly's resolution is one second.
         let at_ms = if kind == 31 { 1_900_000_000_000 } else { 1_900_000_000_123 };
         let both = Value::Hash(vec![field("a", "1", Some(at_ms)), field("b", "2", None)]);
         assert_eq!(before, (both, 0), "type {kind}");
@@ -284,14 +284,14 @@ fn fields_that_expire_by_themselves_are_read_from_every_server() {
 }
 
 #[test]
-fn an_expiry_after_all_times_is_no_panic() {
+fn huge_expiry_time_does_not_panic() {
     let file = file_of("REDIS0009", &[b"\x1f\x01h", b"\x01\x01a\x011\x139223372036854775807"]);
     assert!(items(&file, 0).unwrap()[0].0.value.as_ref().unwrap().has_expiring_fields());
 }
 
 #[test]
-fn what_keydb_notes_behind_values_is_read() {
-    // The note of when it was written, behind a string.
+fn keydb_auxiliary_fields_after_values_are_read() {
+    // A string followed by the auxiliary field with its write time.
     let mut dumped = b"\0\x01v\xfa\x0bmvcc-tstamp\x03123\x09\0".to_vec();
     let checksum = CHECKSUM.checksum(&dumped);
     dumped.extend(checksum.to_le_bytes());
@@ -335,9 +335,9 @@ fn what_keydb_notes_behind_values_is_read() {
     assert_eq!(found, expected);
 }
 
-/// Types of Dragonfly are passed over, and what is known by nobody is named.
+/// Dragonfly's types are skipped, and unknown types are reported by number.
 #[test]
-fn types_that_cannot_be_stored_are_named() {
+fn unsupported_types_are_reported() {
     let (double, string) = ([0; 8], b"\x03abc");
     let bloom = [&b"\0"[..], &double, &double, b"\x01\x02\x03\x02\x05"].concat();
     let cases: [(u8, &str, Vec<u8>); 6] = [
@@ -362,15 +362,15 @@ fn types_that_cannot_be_stored_are_named() {
     assert!(unknown.to_string().starts_with("there is a part of the kind 201, which is not known here"));
 }
 
-/// A stream as Redis 8.6 and later write it, and one whose length was counted wrongly.
+/// Covers streams written by Redis 8.6 and later, and one with an incorrect length.
 #[test]
-fn streams_of_every_server_are_read() {
+fn streams_are_read_in_every_encoding() {
     let entry = Entry { id: id(1, 1), fields: vec![Bytes::from("f"), Bytes::from("v")] };
-    // As Redis 7.2 dumps it, without its groups.
+    // A stream as dumped by Redis 7.2, without its groups.
     let stream = b"\x01\x10\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x01\x1d\x1d\0\0\0\x0a\0\x01\x01\0\x01\x01\x01\x81f\x02\0\x01\x02\x01\0\x01\0\x01\x81v\x02\x04\x01\xff\x01\x01\x01\x01\x01\0\0\x01";
     let producers = b"\x0a\x0a\x01\x01p\x01\x03iid\x01\x01\x01\0";
     let pending = [&1_u64.to_be_bytes()[..], &1_u64.to_be_bytes()].concat();
-    // It was given to a consumer once, who gave it back.
+    // The entry was delivered once, and its consumer then released it.
     let group =
         [&b"\x01\x01g\x01\x01\x01\x01"[..], &pending, &5_u64.to_le_bytes(), b"\x01\0\x01", &pending].concat();
     let of =
@@ -396,9 +396,9 @@ fn streams_of_every_server_are_read() {
     }
 }
 
-/// Earlier releases could write a score that is no number into a backup.
+/// Earlier releases could write a NaN score to a backup.
 #[test]
-fn a_score_that_is_no_number_is_zero_in_a_backup_and_refused_from_others() {
+fn nan_score_is_zero_in_a_backup_and_rejected_by_restore() {
     let members = |score| Value::SortedSet(vec![(Bytes::from("a"), score)]);
     assert!(matches!(restore(&dump(&members(f64::NAN))), Err(RdbError::Damaged(_))));
     let mut piece = Piece::default();
@@ -408,7 +408,7 @@ fn a_score_that_is_no_number_is_zero_in_a_backup_and_refused_from_others() {
 }
 
 #[test]
-fn only_what_differs_of_a_collection_is_written() {
+fn difference_contains_only_changed_elements() {
     let text = |text: &str| Bytes::from(text.to_owned());
     let key = text("key");
     let told = |from: &Value, to: &Value| {
@@ -433,7 +433,7 @@ fn only_what_differs_of_a_collection_is_written() {
 }
 
 #[test]
-fn values_are_the_same_in_whatever_order() {
+fn value_comparison_ignores_order_except_in_lists() {
     let text = |text: &'static str| Bytes::from_static(text.as_bytes());
     for value in all_kinds() {
         assert!(value.is_same(&value));

@@ -1,4 +1,4 @@
-//! What a key holds, in any of the encodings that Redis has had for it.
+//! The value of a key, decoded from any of Redis's current or past encodings.
 
 use super::compact::{intset, listpack, ziplist, zipmap};
 use super::reader::Reader;
@@ -12,11 +12,11 @@ use std::io::Read;
 /// A field of a hash.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Field {
-    /// Its name.
+    /// The field's name.
     pub name: Bytes,
-    /// What it holds.
+    /// The field's value.
     pub value: Bytes,
-    /// When it expires by itself, in milliseconds since 1970; `None`: never.
+    /// The field's own expiry time in milliseconds since 1970, or `None` if it never expires.
     pub expires_at_ms: Option<u64>,
 }
 
@@ -26,25 +26,25 @@ impl From<(Bytes, Bytes)> for Field {
     }
 }
 
-/// What a key holds.
+/// The value of a key.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Value {
     /// A string.
     String(Bytes),
-    /// Elements from the first to the last.
+    /// A list's elements, from head to tail.
     List(Vec<Bytes>),
-    /// Members in any order.
+    /// A set's members, in any order.
     Set(Vec<Bytes>),
-    /// Fields in any order.
+    /// A hash's fields, in any order.
     Hash(Vec<Field>),
-    /// Members with their scores, in any order.
+    /// A sorted set's members with their scores, in any order.
     SortedSet(Vec<(Bytes, f64)>),
     /// A stream.
     Stream(Stream),
 }
 
 impl Value {
-    /// Whether it is a collection of nothing, which Redis does not have; a stream may be empty.
+    /// Whether this is an empty list, set, hash or sorted set, which cannot exist in Redis. A stream may be empty.
     #[must_use]
     pub fn is_empty_collection(&self) -> bool {
         match self {
@@ -55,7 +55,7 @@ impl Value {
         }
     }
 
-    /// How many elements a collection has.
+    /// Returns the number of elements in a collection, or 0 for a string.
     #[must_use]
     pub fn elements(&self) -> usize {
         match self {
@@ -67,7 +67,7 @@ impl Value {
         }
     }
 
-    /// Whether clients find no difference. The order of members does not count, nor when consumers were heard of.
+    /// Whether the values are equivalent for clients. Ignores the order of members and the seen times of consumers.
     #[must_use]
     pub fn is_same(&self, other: &Self) -> bool {
         fn sorted<T: Ord>(all: &[T]) -> Vec<&T> {
@@ -91,18 +91,19 @@ impl Value {
         }
     }
 
-    /// Whether a score is no number.
+    /// Whether any score is NaN.
     pub(super) fn has_nan(&self) -> bool {
         matches!(self, Self::SortedSet(members) if members.iter().any(|(_, score)| score.is_nan()))
     }
 
-    /// Whether fields of it expire by themselves.
+    /// Whether this is a hash in which some field has an expiry time.
     #[must_use]
     pub fn has_expiring_fields(&self) -> bool {
         matches!(self, Self::Hash(fields) if fields.iter().any(|field| field.expires_at_ms.is_some()))
     }
 
-    /// Removes what has expired by this time. Returns how many members would expire later: they stay, since only fields can here.
+    /// Removes the fields and members that have expired by `now_ms`. Returns how many members would expire later. These persist,
+    /// because Annulus supports expiry only for hash fields.
     pub(super) fn expire(&mut self, expiring: Vec<(Bytes, u64)>, now_ms: u64) -> u64 {
         let expiring: HashMap<_, _> = expiring.into_iter().collect();
         let is_left = |member: &Bytes| expiring.get(member).is_none_or(|&at_ms| at_ms > now_ms);
@@ -121,25 +122,26 @@ impl Value {
         expiring.values().filter(|&&at_ms| at_ms > now_ms).count() as u64
     }
 
-    /// Has no field expire. Returns how many would have.
+    /// Clears the expiry times of all fields. Returns how many had one.
     pub fn keep_fields(&mut self) -> u64 {
         let Self::Hash(fields) = self else { return 0 };
         fields.iter_mut().map(|field| u64::from(field.expires_at_ms.take().is_some())).sum()
     }
 }
 
-/// A value as it was read.
+/// A decoded value.
 #[derive(Debug, PartialEq)]
 pub(super) struct Decoded {
     pub(super) value: Value,
-    /// Members that expire by themselves, and when, in milliseconds since 1970. Fields tell it themselves, but for those of KeyDB.
+    /// Members with their own expiry times, in milliseconds since 1970. Hash fields carry their own times instead, except in
+    /// KeyDB's format.
     pub(super) expiring: Vec<(Bytes, u64)>,
 }
 
-/// Reads a value whose first byte has told its encoding, as servers use it that write this version.
+/// Reads a value with the type byte `kind`, interpreted according to the RDB `version`.
 ///
 /// # Errors
-/// [`RdbError::Foreign`]: it was passed over, so what is behind it can be read.
+/// After [`RdbError::Foreign`], the value has been skipped and reading can continue.
 pub(super) fn read<R: Read>(from: &mut Reader<R>, kind: u8, version: u32) -> Result<Decoded, RdbError> {
     let value = match kind {
         0 => Value::String(of_redis(from.string()?)),
@@ -169,7 +171,7 @@ pub(super) fn read<R: Read>(from: &mut Reader<R>, kind: u8, version: u32) -> Res
     Ok(Decoded { value, expiring: Vec::new() })
 }
 
-/// A hash whose fields never expire.
+/// Creates a hash whose fields never expire.
 pub(super) fn hash(fields: Vec<(Bytes, Bytes)>) -> Value {
     Value::Hash(fields.into_iter().map(Field::from).collect())
 }
@@ -191,7 +193,7 @@ fn parse(score: &[u8]) -> Result<f64, RdbError> {
     score.filter(|score: &f64| !score.is_nan()).ok_or(RdbError::Damaged("a score that is no number"))
 }
 
-/// A score as the first versions wrote it: as text, or what is no number by itself.
+/// Reads a score in the oldest encoding: as text, or as a single special byte for NaN and the infinities.
 fn old_score<R: Read>(from: &mut Reader<R>) -> Result<f64, RdbError> {
     match from.byte()? {
         253 => Err(RdbError::Damaged("a score that is no number")),
@@ -201,7 +203,7 @@ fn old_score<R: Read>(from: &mut Reader<R>) -> Result<f64, RdbError> {
     }
 }
 
-/// A part of a list: one long element, or a listpack of several.
+/// Reads a quicklist node: either one large element or a listpack of several.
 fn quicklist_node<R: Read>(from: &mut Reader<R>) -> Result<Vec<Bytes>, RdbError> {
     match from.length()? {
         1 => Ok(vec![from.string()?]),

@@ -1,4 +1,4 @@
-//! Values in the plain encodings that every Redis since version 5 reads; hashes of which fields expire, since 7.4.
+//! Writes values in the plain encodings that Redis 5 and later can read. Hashes with expiring fields require Redis 7.4.
 
 use super::value::Value;
 use super::{expiring, stream};

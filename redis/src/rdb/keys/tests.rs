@@ -1,4 +1,4 @@
-//! Keys in a store whose transactions may be carried out late.
+//! Tests of restoring keys to a store whose transactions may execute late.
 
 use super::*;
 use crate::broker::{self, Broker, Names, Subscription};
@@ -18,7 +18,7 @@ use std::time::Duration;
 
 const NOW_MS: u64 = 1_800_000_000_000;
 
-/// What every key holds: nothing, if it was never written.
+/// The objects of all keys. A key that was never written has an empty object.
 #[derive(Clone, Default)]
 struct All(HashMap<Bytes, Object>);
 
@@ -28,8 +28,8 @@ impl Objects for All {
     }
 }
 
-/// Carries out transactions, and nothing else. One of them, by its number, it keeps for later and says that time ran out; another one it
-/// finds too large.
+/// A store that supports only transactions. It defers transaction number `stalls_at` and reports a timeout, and rejects number
+/// `refuses_at` as too large.
 #[derive(Default)]
 struct Transactions {
     objects: Mutex<All>,
@@ -41,7 +41,7 @@ struct Transactions {
 }
 
 impl Transactions {
-    /// What keys hold in the end.
+    /// Returns the final values of all keys.
     fn items(&self) -> HashMap<Bytes, Value> {
         let mut items = Items::new(NOW_MS);
         let mut found = Vec::new();
@@ -131,9 +131,9 @@ impl KeyValue for Transactions {
     }
 }
 
-/// The leader of the slot had stalled, and carries it out after another one has done all.
+/// A stalled slot leader executes one part after a retry has already written the whole list.
 #[tokio::test]
-async fn a_list_has_each_part_once_though_one_is_written_late() {
+async fn late_write_does_not_duplicate_a_part_of_a_list() {
     let list = Value::List((0..5000).map(|number| Bytes::from(format!("element-{number}"))).collect());
     let item = Item { database: 0, key: Bytes::from("list"), value: Ok(list.clone()), expires_at_ms: None };
     let store = Transactions { stalls_at: 2, ..Transactions::default() };
@@ -144,12 +144,12 @@ async fn a_list_has_each_part_once_though_one_is_written_late() {
     assert!(store.items()[&item.key] == list, "a part is there twice");
 }
 
-/// More than comes with the first part of a stream. Some of the entries are not in it any more.
+/// There are more pending entries than fit in the stream's first part, and some refer to deleted entries.
 #[tokio::test]
-async fn much_that_was_not_acknowledged_comes_back_with_a_stream() {
+async fn stream_with_many_pending_entries_is_restored() {
     const GROUPS: u64 = 8;
     const GONE: u64 = 9;
-    // The entries are one part, or several.
+    // Test with entries that fit in one part, and with entries that need several.
     for last in [1500, 3000] {
         let id = |ms| crate::rdb::EntryId { ms, sequence: 0 };
         let entry = |ms| Entry { id: id(ms), fields: vec![Bytes::from("name"), Bytes::from("value")] };
@@ -196,9 +196,9 @@ fn set_of(members: &[&'static str], expires_at_ms: Option<u64>) -> (Item, Value)
     (Item { database: 0, key: Bytes::from("set"), value: Ok(value.clone()), expires_at_ms }, value)
 }
 
-/// Few elements may lie in more pages than a transaction can read.
+/// Even a few elements may span more pages than one transaction can read.
 #[tokio::test]
-async fn what_differs_too_much_for_one_step_is_written_whole() {
+async fn diff_too_large_for_one_transaction_falls_back_to_a_full_write() {
     let ((before, here), (item, value)) = (set_of(&["a", "b"], None), set_of(&["a", "c"], None));
     let store = Transactions { refuses_at: 2, ..Transactions::default() };
     put(&store, &before).await.unwrap();
@@ -207,7 +207,7 @@ async fn what_differs_too_much_for_one_step_is_written_whole() {
 }
 
 #[tokio::test]
-async fn what_has_expired_since_it_was_compared_is_written_whole() {
+async fn key_that_expired_after_the_comparison_is_written_in_full() {
     for members in [&["a", "b"][..], &["a"]] {
         let (store, (item, value)) = (Transactions::default(), set_of(members, Some(NOW_MS + 60_000)));
         put_over(&store, &item, &(set_of(&["a"], None).1, Some(NOW_MS - 1))).await.unwrap();
@@ -216,7 +216,7 @@ async fn what_has_expired_since_it_was_compared_is_written_whole() {
 }
 
 #[test]
-fn streams_differ_by_consumers_that_have_nothing_pending() {
+fn stream_comparison_includes_consumers_without_pending_entries() {
     let stream = |names: &[&'static str], seen_ms| {
         let consumers = names.iter().map(|&name| Consumer { name: name.into(), seen_ms }).collect();
         Value::Stream(Stream { groups: vec![Group { consumers, ..Group::default() }], ..Stream::default() })
