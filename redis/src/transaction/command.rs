@@ -1,4 +1,4 @@
-//! One command of a program, or of a script within one, over the keys that were read.
+//! Executes one command of a program or script against the transaction's snapshot.
 
 use super::messages::Listing;
 use super::snapshot_store::SnapshotStore;
@@ -17,14 +17,14 @@ use std::task::{Context, Poll, Waker};
 pub(super) const NOT_ALLOWED: CommandError =
     CommandError::Fixed("ERR This Redis command is not allowed from script");
 
-/// The command that this is, if it is served and has so many arguments.
+/// Looks up a command. Fails if it is unsupported or has the wrong number of arguments.
 pub(crate) fn found(arguments: &[Bytes]) -> Result<&'static Spec, CommandError> {
     let found = arguments.first().and_then(|name| Spec::find(name));
     let spec = found.ok_or_else(|| CommandError::not_served(arguments))?;
     if spec.accepts(arguments.len()) { Ok(spec) } else { Err(CommandError::Arity(spec.name.to_owned())) }
 }
 
-/// Carries out one command of a program, or of a script within one. The number of its arguments has been checked.
+/// Executes one command of a program or script. Its arity has already been checked.
 pub(crate) fn carry_out(
     store: &SnapshotStore,
     scope: &mut Scope,
@@ -53,13 +53,13 @@ pub(crate) fn carry_out(
                 store.scanned(scope.database, pattern.unwrap_or(&Bytes::from_static(b"*")), cursor, count);
             Ok(scan::reply(keys, next))
         }
-        // Its other subcommands are answered by the node that a client is connected to.
+        // The other subcommands are handled by the node to which the client is connected.
         Id::Annulus if !annulus::is_get(arguments) => Err(NOT_ALLOWED),
         _ if matches!(spec.access, Access::None | Access::All) => Err(NOT_ALLOWED),
         _ => {
             let there = Store::new(store, *scope);
             match store.all_or_nothing(|| block_on(dispatch::carry_out(&there, spec, arguments))) {
-                // They are read, and all of this is done again. What comes next may need others.
+                // The program will be retried once the pages have been read. Continue, to discover what later commands need.
                 Err(CommandError::MissingPages) => Ok(Reply::Null),
                 Ok(reply) => {
                     store.note_events(|left| events(scope.database, spec, arguments, left));
@@ -71,7 +71,7 @@ pub(crate) fn carry_out(
     }
 }
 
-/// The result of what waits for nothing but memory.
+/// Polls a future to completion. It must never wait for I/O.
 pub(crate) fn block_on<T>(work: impl Future<Output = T>) -> T {
     let mut work = pin!(work);
     loop {

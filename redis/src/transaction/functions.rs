@@ -1,11 +1,12 @@
-//! FUNCTION, and FCALL as the EVAL that every node understands.
+//! FUNCTION, and the translation of FCALL to an EVAL, which nodes of every release support.
 //!
-//! The code of each library is a key of the scripts' database, and so is an index that names them by their SHA-1. All of these are in
-//! one hash slot, so that they change in one step. A call reads the index from a majority, as a transaction does: it never runs what
-//! was replaced before it came.
+//! Each library's code is stored under a key in the scripts database, as is an index that lists the libraries by SHA-1. All of
+//! these keys are in one hash slot, so that they change atomically. Each call reads the index from a majority, as a transaction
+//! does, so it never executes code that was replaced before the call arrived.
 //!
-//! Clients of a cluster send what changes libraries to every master, and here the first has done it for all. So the others answer as it
-//! did: for a while, a key in the same slot tells that this very command has taken place, and at which node.
+//! Cluster clients send commands that change libraries to every master, but in Annulus the first node applies the change for all.
+//! The other nodes must then also report success. For this, a short-lived key in the same slot records that this exact command
+//! was executed, and on which node.
 
 use super::libraries::{Library, find, has, name_of, put};
 use super::messages::{Answer, Placed, Program, Watched};
@@ -30,18 +31,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use tokio::sync::Mutex;
 
-/// The key of the index. Behind it in braces, the SHA-1 of a library's code is the key of that code.
+/// The key of the index. The code of a library is stored under this name in braces, followed by the code's SHA-1.
 const INDEX: &str = "functions";
 
-/// How long other nodes answer a command as the first did, in milliseconds.
+/// How long other nodes treat a repeated command as already executed, in milliseconds.
 const REPEATED_MS: u64 = 10_000;
 
-/// Libraries of functions, as this node has read them last.
+/// This node's cache of the function libraries.
 #[derive(Debug)]
 pub(crate) struct Functions {
-    /// Tells this node from others.
+    /// A random ID that distinguishes this node from others.
     node: u64,
-    /// How many requests have asked for them.
+    /// Number of requests for the libraries so far. It also serves as each request's sequence number.
     asked: AtomicU64,
     known: Mutex<LastRead>,
 }
@@ -54,16 +55,16 @@ impl Default for Functions {
 
 #[derive(Debug, Default)]
 struct LastRead {
-    /// It answers the first requests, so many: they had asked before it was read.
+    /// This result is valid for requests with lower sequence numbers, because they arrived before the read started.
     answers: u64,
     libraries: Arc<Libraries>,
-    /// Why the libraries could not be read.
+    /// The error, if the libraries could not be read.
     failure: Option<CommandError>,
 }
 
 #[derive(Debug, Default)]
 struct Libraries {
-    /// [`state_hash`] of the index that names them.
+    /// The [`state_hash`] of the index that lists these libraries.
     state: u64,
     all: Vec<Arc<Library>>,
 }
@@ -76,13 +77,13 @@ fn code_key(sha: &str) -> Bytes {
     stored(&format!("{{{INDEX}}}{sha}"))
 }
 
-/// The key that tells where a command has taken place lately.
+/// Returns the key that records which node recently executed this command.
 fn done_key(command: &[Bytes]) -> Bytes {
     let parts = command.iter().flat_map(|part| [&part.len().to_be_bytes()[..], part].concat());
     stored(&format!("done:{{{INDEX}}}{}", sha_of(&parts.collect::<Vec<u8>>())))
 }
 
-/// A string that a program is to store, or that a key is to be deleted.
+/// Builds a program's write of a string, or a deletion if `text` is `None`.
 fn placed(key: Bytes, text: Option<Bytes>, now_ms: u64, expires_at_ms: Option<u64>) -> Placed {
     let payload = text.map_or(Payload::Tombstone, |text| Payload::Bytes(stored_string(text)));
     let value = Value { timestamp: Hlc::from_wall(now_ms), expires_at_ms, payload };
@@ -90,7 +91,7 @@ fn placed(key: Bytes, text: Option<Bytes>, now_ms: u64, expires_at_ms: Option<u6
     Placed { key, object: Object::default().overwrite(actor, value).encode() }
 }
 
-/// Whether the code of a library is stored under a key.
+/// Whether a stored key holds the code of a library.
 pub(crate) fn is_library(stored: &Bytes) -> bool {
     let (database, key) = Database::of_stored(stored);
     database == Database::OF_SCRIPTS && key.starts_with(format!("{{{INDEX}}}").as_bytes())
@@ -102,7 +103,7 @@ async fn read(store: &dyn KeyValue, key: Bytes) -> Result<Found, RequestError> {
 }
 
 impl Libraries {
-    /// Those that are stored now. `None`: they have changed while they were read.
+    /// Reads the current libraries. Returns `None` if they changed during the read.
     async fn read(store: &dyn KeyValue, known: &Arc<Self>) -> Result<Option<Arc<Self>>, CommandError> {
         let index = read(store, stored(INDEX)).await?;
         let state = state_hash(index.object(), index.now_ms());
@@ -116,7 +117,7 @@ impl Libraries {
         Ok(all.map(|all| Arc::new(Self { state, all })))
     }
 
-    /// One that is among these, or is stored.
+    /// Returns the library with this SHA-1, from this cached set or else from the store.
     async fn library(&self, store: &dyn KeyValue, sha: &str) -> Result<Option<Arc<Library>>, CommandError> {
         if let Some(library) = self.all.iter().find(|library| library.sha == sha && library.is_loaded()) {
             return Ok(Some(library.clone()));
@@ -125,7 +126,8 @@ impl Libraries {
         code.map(|code| Library::stored(&code).map(Arc::new)).transpose()
     }
 
-    /// Stores others in their place, in one step, and what tells that it is done. Returns whether they still were there.
+    /// Atomically replaces these libraries with `after`, and writes the record `done`. Returns `false` if they had changed in the
+    /// meantime.
     async fn replace(
         &self,
         store: &dyn KeyValue,
@@ -150,7 +152,7 @@ impl Libraries {
 }
 
 impl Functions {
-    /// The libraries as they are now. One look answers all requests that came before it.
+    /// Returns the current libraries. One read serves all requests that arrived before it started.
     async fn libraries(&self, store: &dyn KeyValue) -> Result<Arc<Libraries>, CommandError> {
         let number = self.asked.fetch_add(1, SeqCst);
         let mut known = self.known.lock().await;
@@ -173,7 +175,8 @@ impl Functions {
         known.failure.clone().map_or_else(|| Ok(known.libraries.clone()), Err)
     }
 
-    /// Changes the libraries in one step, as a client has asked with a command if there is one.
+    /// Changes the libraries atomically. `command` is the client's command, if any, which is used to detect repetitions on other
+    /// nodes.
     async fn change(
         &self,
         store: &dyn KeyValue,
@@ -193,13 +196,13 @@ impl Functions {
         Err(CommandError::Contended)
     }
 
-    /// What tells other nodes that a command has taken place here.
+    /// Builds the record that shows other nodes that this node has executed a command.
     fn done(&self, store: &dyn KeyValue, command: &[Bytes]) -> Placed {
         let (node, now_ms) = (Bytes::from(self.node.to_string()), store.now_ms());
         placed(done_key(command), Some(node), now_ms, Some(now_ms + REPEATED_MS))
     }
 
-    /// Whether this very command has taken place at another node lately.
+    /// Whether another node has recently executed this exact command.
     async fn is_done_elsewhere(
         &self,
         store: &dyn KeyValue,
@@ -210,7 +213,7 @@ impl Functions {
         Ok(node.is_some_and(|node| node != self.node.to_string()))
     }
 
-    /// An FCALL as the EVAL that it stands for.
+    /// Translates an FCALL to the equivalent EVAL.
     pub(crate) async fn called(
         &self,
         store: &dyn KeyValue,
@@ -231,7 +234,7 @@ impl Functions {
         Ok(arguments)
     }
 
-    /// Loads a library, as a client has asked with a command if there is one. Returns its name.
+    /// Loads a library and returns its name. `command` is the client's command, if any.
     pub(crate) async fn load(
         &self,
         store: &dyn KeyValue,
@@ -250,7 +253,7 @@ impl Functions {
         Ok(name)
     }
 
-    /// Loads libraries in the place of those of the same names, in one step.
+    /// Atomically loads libraries, replacing those with the same names.
     pub(crate) async fn put(&self, store: &dyn KeyValue, codes: &[Bytes]) -> Result<(), CommandError> {
         let added: Vec<_> =
             codes.iter().map(|code| Library::load(code).map(Arc::new)).collect::<Result<_, _>>()?;
@@ -356,7 +359,7 @@ fn taken(name: &str) -> CommandError {
     CommandError::Text(format!("ERR Library '{name}' already exists"))
 }
 
-/// Libraries as FUNCTION LIST tells them.
+/// Builds the reply to FUNCTION LIST.
 fn list(libraries: &[Arc<Library>], options: &[Bytes]) -> Result<Reply, CommandError> {
     let (mut pattern, mut with_code, mut options) = (None, false, options.iter());
     while let Some(option) = options.next() {
@@ -400,7 +403,7 @@ fn statistics(libraries: &[Arc<Library>]) -> Reply {
         (Reply::Word("functions_count"), Reply::count(functions)),
     ];
     Reply::Map(vec![
-        // No call takes longer than a second.
+        // Always null, because no call runs for longer than a second.
         (Reply::Word("running_script"), Reply::Null),
         (Reply::Word("engines"), Reply::Map(vec![(Reply::Word("LUA"), Reply::Map(counts))])),
     ])
@@ -413,9 +416,9 @@ mod tests {
     use crate::transaction::snapshot_store::SnapshotStore;
     use std::collections::HashMap;
 
-    /// Nodes of earlier commits know no FCALL, and may be those that carry it out.
+    /// The call may be executed by a node of an earlier release, which does not support FCALL.
     #[test]
-    fn a_call_is_sent_as_a_script() {
+    fn fcall_is_translated_to_eval() {
         let code = Bytes::from("#!lua name=mine\nredis.register_function('f', function() end)");
         let sha = sha_of(&code);
         let object = |string: &Bytes| {

@@ -1,4 +1,4 @@
-//! Libraries of functions, as their code makes them.
+//! Function libraries, which are loaded by running their code.
 
 use super::script::{calling, check, registered, sha_of};
 use crate::protocol::error::CommandError;
@@ -7,23 +7,23 @@ use crate::protocol::reply::Reply;
 use bytes::Bytes;
 use std::sync::Arc;
 
-/// Most bytes that the code of all libraries has together, and most libraries. Every node holds them.
+/// Maximum total size of the code of all libraries in bytes, and their maximum number. Every node holds all of them in memory.
 const BYTES_MAX: usize = 8 << 20;
 const LIBRARIES_MAX: usize = 500;
 
-/// A library.
+/// A function library.
 #[derive(Debug)]
 pub(crate) struct Library {
     pub(crate) name: String,
     pub(crate) code: Bytes,
     /// SHA-1 of the code.
     pub(crate) sha: String,
-    /// What EVAL carries out to call one of its functions, which is named by the last argument.
+    /// The script that EVAL runs to call one of the library's functions. Its last argument is the function's name.
     pub(crate) script: Bytes,
     pub(crate) functions: Vec<Function>,
 }
 
-/// A function, as its library has registered it.
+/// A function that a library has registered.
 #[derive(Debug)]
 pub(crate) struct Function {
     pub(crate) name: Bytes,
@@ -32,10 +32,10 @@ pub(crate) struct Function {
 }
 
 impl Library {
-    /// Runs the code once, to learn what it registers.
+    /// Loads a library by running its code once, to discover the functions that it registers.
     pub(crate) fn load(code: &Bytes) -> Result<Self, CommandError> {
         let name = name_of(code)?;
-        // The first line is no Lua, and counts all the same.
+        // The first line is not Lua. Its newline is retained, so that line numbers stay correct.
         let body = code.slice(code.iter().position(|&byte| byte == b'\n').unwrap_or(code.len())..);
         let functions = match registered(&body)? {
             Reply::Array(functions) => functions.into_iter().filter_map(Function::of).collect(),
@@ -44,13 +44,13 @@ impl Library {
         };
         let script = calling(&body);
         check(&script)?;
-        // A slice of what a client has sent would keep all of it.
+        // Copy the code, because a slice would retain the client's whole request buffer.
         let code = Bytes::copy_from_slice(code);
         Ok(Self { name, sha: sha_of(&code), code, script, functions })
     }
 
-    /// One that some node has loaded. If this one cannot, since it is too busy, for example, it has no functions here; others have theirs,
-    /// and it can be replaced and deleted.
+    /// Loads a library that another node has already accepted. If loading fails here, for example because this node is too busy,
+    /// the library has no functions on this node. Other libraries still work, and this one can still be replaced or deleted.
     pub(crate) fn stored(code: &Bytes) -> Result<Self, CommandError> {
         let name = name_of(code)?;
         Ok(Self::load(code).unwrap_or_else(|error| {
@@ -59,7 +59,7 @@ impl Library {
         }))
     }
 
-    /// Whether its functions are known: it has one at least.
+    /// Whether loading succeeded. A valid library has at least one function.
     pub(crate) fn is_loaded(&self) -> bool {
         !self.functions.is_empty()
     }
@@ -72,18 +72,18 @@ impl Function {
         Some(Self { name: parts.next()??, description: parts.next()?, flags: parts.flatten().collect() })
     }
 
-    /// Whether it writes no keys.
+    /// Whether the function has the flag `no-writes`.
     pub(crate) fn only_reads(&self) -> bool {
         self.flags.iter().any(|flag| flag == "no-writes")
     }
 }
 
-/// The name in the first line of a library's code, which is `#!lua name=NAME`.
+/// Parses the library's name from the first line of its code, `#!lua name=NAME`.
 pub(crate) fn name_of(code: &[u8]) -> Result<String, CommandError> {
     const INVALID: CommandError = CommandError::Fixed("ERR Invalid library metadata");
     let line = code.strip_prefix(b"#!").ok_or(CommandError::Fixed("ERR Missing library metadata"))?;
     let line = &line[..line.iter().position(|&byte| byte == b'\n').ok_or(INVALID)?];
-    // The engine stands right behind the mark.
+    // The engine name must immediately follow `#!`.
     let has_engine = line.first().is_some_and(|byte| !byte.is_ascii_whitespace());
     let words = split_words(line).ok_or(INVALID)?;
     let words: Vec<_> = words.iter().map(|word| String::from_utf8_lossy(word)).collect();
@@ -118,7 +118,8 @@ pub(crate) fn has(libraries: &[Arc<Library>], name: &str) -> bool {
     libraries.iter().any(|library| library.name == name)
 }
 
-/// Adds libraries in the place of those of the same names, if no two functions have one name then.
+/// Adds libraries, replacing those with the same names. Fails if two functions would have the same name, or if a limit is
+/// exceeded.
 pub(crate) fn put(libraries: &mut Vec<Arc<Library>>, added: Vec<Arc<Library>>) -> Result<(), CommandError> {
     libraries.retain(|library| !has(&added, &library.name));
     for library in added {
@@ -137,7 +138,7 @@ pub(crate) fn put(libraries: &mut Vec<Arc<Library>>, added: Vec<Arc<Library>>) -
     }
 }
 
-/// The function of this name, in whatever case, and its library.
+/// Looks up a function case-insensitively, and returns it with its library.
 pub(crate) fn find<'a>(libraries: &'a [Arc<Library>], name: &[u8]) -> Option<(&'a Library, &'a Function)> {
     let mut functions =
         libraries.iter().flat_map(|library| library.functions.iter().map(move |of| (&**library, of)));
@@ -153,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn a_library_tells_its_functions() {
+    fn loading_a_library_discovers_its_functions() {
         let code = "#!lua name=mine\n\
                     local function one() return 1 end\n\
                     redis.register_function('one', one)\n\
@@ -174,13 +175,13 @@ mod tests {
     }
 
     #[test]
-    fn libraries_are_replaced_together_and_are_not_too_many() {
+    fn libraries_are_replaced_together_and_their_number_is_limited() {
         let library = |name: &str, function: &str| {
             let code = format!("#!lua name={name}\nredis.register_function('{function}', function() end)");
             Arc::new(load(&code).unwrap())
         };
         let mut all = vec![library("a", "f"), library("b", "g")];
-        // They change functions.
+        // The two libraries swap their functions.
         put(&mut all, vec![library("a", "g"), library("b", "f")]).unwrap();
         assert!(find(&all, b"G").is_some_and(|(library, _)| library.name == "a"));
         let taken = put(&mut all, vec![library("c", "F")]).unwrap_err();

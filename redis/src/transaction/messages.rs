@@ -1,4 +1,4 @@
-//! What travels between nodes for a transaction: the program, and what came of it.
+//! The messages that nodes exchange for a transaction: the program and its result.
 
 use crate::broker;
 use crate::broker::events::KeyEvent;
@@ -9,91 +9,95 @@ use dynamo::hlc::Hlc;
 use dynamo::object::{CodecError, Object};
 use prost::Message;
 
-/// A program, as it goes from the node that was asked to the one that carries it out.
+/// The body of a transaction, which the node that received the request sends to the node that executes it.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Program {
-    /// 2 or 3: how its replies are encoded.
+    /// The RESP version for the replies: 2 or 3.
     #[prost(uint32, tag = "1")]
     pub(crate) protocol: u32,
-    /// Nothing is carried out unless these are what they were.
+    /// The program executes only if these keys are unchanged.
     #[prost(message, repeated, tag = "2")]
     pub(crate) watched: Vec<Watched>,
-    /// In their order.
+    /// The commands, in execution order.
     #[prost(message, repeated, tag = "3")]
     pub(crate) commands: Vec<Command>,
-    /// What keys are to hold, before any command.
+    /// Objects to write before any command executes.
     #[prost(message, repeated, tag = "4")]
     pub(crate) placed: Vec<Placed>,
-    /// Whether it may ask for keys of any slot. Otherwise it ends when it needs another, and names that key in its answer.
+    /// Whether the program may access keys of any slot. If not, it aborts when it needs a key of another slot, and returns that
+    /// key in its answer.
     #[prost(bool, tag = "5")]
     pub(crate) several_slots: bool,
-    /// What the user may do who has sent it, as a line of a file of users: scripts may do no more. Empty: everything.
+    /// The permissions of the user who sent the program, as a line of an ACL file. They also apply to its scripts. Empty means
+    /// unrestricted.
     #[prost(string, tag = "6")]
     pub(crate) user: String,
-    /// Those that it has asked for before.
+    /// The results of the listings that earlier runs requested.
     #[prost(message, repeated, tag = "7")]
     pub(crate) listings: Vec<Listing>,
-    /// What its random numbers come from.
+    /// The seed for the program's random numbers.
     #[prost(fixed64, tag = "8")]
     pub(crate) seed: u64,
-    /// Pages of one collection that are deleted, unless a key names it; then there is nothing else to be done.
+    /// Pages of one collection to delete, unless a key still references it. If this is set, the program does nothing else.
     #[prost(bytes = "bytes", repeated, tag = "9")]
     pub(crate) swept: Vec<Bytes>,
-    /// A hash, as its key is stored, of which some expired fields are removed. The reply is how many are left.
+    /// The stored key of a hash from which to delete a batch of expired fields. The reply is the number that remain.
     #[prost(bytes = "bytes", tag = "10")]
     pub(crate) expired: Bytes,
-    /// A step of a transfer; then there is nothing else to be done. Nodes that cannot read [`LEVEL_NOTES`](dynamo::ring::LEVEL_NOTES)
-    /// ignore it.
+    /// A step of a transfer. If this is set, the program does nothing else. Nodes that do not support
+    /// [`LEVEL_NOTES`](dynamo::ring::LEVEL_NOTES) ignore it.
     #[prost(message, optional, tag = "11")]
     pub(crate) transfer: Option<Transfer>,
-    /// Whether a client wants to hear what is done to keys. Nodes of earlier versions tell nothing.
+    /// Whether to return keyspace events, because some client listens to them. Nodes of earlier releases return none.
     #[prost(bool, tag = "12")]
     pub(crate) tells_events: bool,
-    /// What the placed objects were made of. Nothing is carried out if any of that has been flushed.
+    /// The keys from which the `placed` objects were computed. The program does not execute if any of them has been flushed.
     #[prost(message, repeated, tag = "13")]
     pub(crate) sources: Vec<Dated>,
-    /// Like `listings`, for those that are not [complete](Listing::is_complete). Earlier releases would take them for complete.
+    /// Like `listings`, for those that are not [complete](Listing::is_complete). They need a separate field, because earlier
+    /// releases would treat them as complete.
     #[prost(message, repeated, tag = "14")]
     pub(crate) partial_listings: Vec<Listing>,
-    /// Whether all its commands together have the time limit of one script.
+    /// Whether all commands together are subject to the time limit of one script.
     #[prost(bool, tag = "15")]
     pub(crate) is_time_limited: bool,
 }
 
-/// A key, and when it was written.
+/// A key and the timestamp of its last write.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Dated {
-    /// As it is stored.
+    /// The stored key.
     #[prost(bytes = "bytes", tag = "1")]
     pub(crate) key: Bytes,
-    /// The timestamp of what it held.
+    /// The timestamp of its value.
     #[prost(fixed64, tag = "2")]
     pub(crate) written: u64,
 }
 
-/// What one command moves from a hash slot to another, and which step of that is to be taken: see `legacy/transfer.rs`.
+/// A command that moves a value between hash slots, and the step to execute. See `legacy/transfer.rs`.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Transfer {
-    /// Tells it from others.
+    /// The transfer's unique ID.
     #[prost(fixed64, tag = "1")]
     pub(crate) id: u64,
     #[prost(message, optional, tag = "2")]
     pub(crate) command: Option<Command>,
     #[prost(enumeration = "Step", tag = "3")]
     pub(crate) step: i32,
-    /// What was taken, with its pages, for the slot to which it goes.
+    /// The taken value and its pages, for the destination slot.
     #[prost(message, repeated, tag = "4")]
     pub(crate) given: Vec<Placed>,
-    /// Why it cannot be put there, as it is answered to a client. Empty: it may be tried.
+    /// The encoded error reply if the value cannot be written to the destination. If empty, the write is attempted.
     #[prost(bytes = "bytes", tag = "5")]
     pub(crate) refusal: Bytes,
-    /// When it began, in milliseconds since 1970. Zero in a step that is known to be late, whatever clocks say.
+    /// The start time, in milliseconds since 1970. Zero marks a step as late regardless of clocks.
     #[prost(fixed64, tag = "6")]
     pub(crate) begun_ms: u64,
-    /// The timestamp of what the new key held then; zero: nothing.
+    /// The timestamp of the destination key at the start, or zero if it had none.
     #[prost(fixed64, tag = "7")]
     pub(crate) target_written: u64,
-    /// Whether that was a value. Else it may be removed without anybody writing the key.
+    /// Whether the destination had a live value at the start. If not, its object may be garbage-collected without any client
+    /// writing the key.
     #[prost(bool, tag = "8")]
     pub(crate) was_target_there: bool,
 }
@@ -101,15 +105,15 @@ pub(crate) struct Transfer {
 /// A step of a transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
 pub(crate) enum Step {
-    /// From its key to a hidden one.
+    /// Moves the value from the source key to a hidden key.
     Take = 0,
-    /// To its new key in another slot.
+    /// Writes the value to the destination key in the other slot.
     Put = 1,
-    /// Back to its key, since it cannot be put there.
+    /// Returns the value to the source key, because the destination refused it.
     GiveBack = 2,
 }
 
-/// Keys that match a pattern, for KEYS and SCAN in a script.
+/// The keys that match a pattern, for KEYS and SCAN in a script.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Listing {
     #[prost(bytes = "bytes", tag = "1")]
@@ -118,38 +122,38 @@ pub(crate) struct Listing {
     pub(crate) database: u32,
     #[prost(bytes = "bytes", repeated, tag = "3")]
     pub(crate) keys: Vec<Bytes>,
-    /// Where it begins.
+    /// The cursor at which the listing starts.
     #[prost(uint64, tag = "4")]
     pub(crate) cursor: u64,
-    /// The `COUNT` of a SCAN; zero: all keys from the cursor on.
+    /// The `COUNT` of a SCAN, or zero for all keys from the cursor onwards.
     #[prost(uint64, tag = "5")]
     pub(crate) count: u64,
-    /// The cursor of the keys after it; zero: there are none.
+    /// The next cursor, or zero if there are no more keys.
     #[prost(uint64, tag = "6")]
     pub(crate) next: u64,
 }
 
-/// What a key is to hold.
+/// An object to write to a key.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Placed {
-    /// As it is stored.
+    /// The stored key.
     #[prost(bytes = "bytes", tag = "1")]
     pub(crate) key: Bytes,
-    /// An object, encoded: what can be seen of it.
+    /// The encoded object. Only its visible value is written.
     #[prost(bytes = "bytes", tag = "2")]
     pub(crate) object: Bytes,
 }
 
-/// A key that is to be what it was.
+/// A key that must be unchanged for the program to execute.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Watched {
-    /// As it is stored.
+    /// The stored key.
     #[prost(bytes = "bytes", tag = "1")]
     pub(crate) key: Bytes,
-    /// [`state_hash`] of what it was.
+    /// The expected [`state_hash`].
     #[prost(fixed64, tag = "2")]
     pub(crate) state: u64,
-    /// The state is its [`content_hash`](super::program::content_hash) instead. Nodes before the fourth level do not know this.
+    /// Whether `state` is a [`content_hash`](super::program::content_hash) instead. Nodes below data level 4 do not support this.
     #[prost(bool, tag = "3")]
     pub(crate) by_content: bool,
 }
@@ -157,44 +161,45 @@ pub(crate) struct Watched {
 /// A command of a program.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Command {
-    /// The name first.
+    /// The command's name, followed by its arguments.
     #[prost(bytes = "bytes", repeated, tag = "1")]
     pub(crate) arguments: Vec<Bytes>,
-    /// The database of its keys.
+    /// The selected database.
     #[prost(uint32, tag = "2")]
     pub(crate) database: u32,
 }
 
-/// What came of a program.
+/// The result of a program.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Answer {
-    /// A watched key was not what it was, and nothing was carried out.
+    /// Whether a watched key had changed, in which case nothing was executed.
     #[prost(bool, tag = "1")]
     pub(crate) changed: bool,
-    /// One for each command, encoded.
+    /// The encoded reply to each command.
     #[prost(bytes = "bytes", repeated, tag = "2")]
     pub(crate) replies: Vec<Bytes>,
-    /// To be sent now that it has taken place.
+    /// The messages to publish now that the transaction has committed.
     #[prost(message, repeated, tag = "3")]
     pub(crate) published: Vec<Published>,
-    /// It asked for these keys, which are in other slots, and nothing was carried out.
+    /// Keys in other slots that the program needs. If there are any, it had no effect.
     #[prost(bytes = "bytes", repeated, tag = "4")]
     pub(crate) elsewhere: Vec<Bytes>,
-    /// It asked for these listings, and nothing was carried out.
+    /// Listings that the program needs. If there are any, it had no effect.
     #[prost(message, repeated, tag = "5")]
     pub(crate) unlisted: Vec<Listing>,
-    /// Why nothing was carried out, as an error; empty: it was, or see above.
+    /// The error that prevented the program from taking effect. Empty on success, and in the cases that the fields above report.
     #[prost(string, tag = "6")]
     pub(crate) failed: String,
-    /// What it has done to keys, to be told now that it has taken place.
+    /// The keyspace events to publish now that the transaction has committed.
     #[prost(message, repeated, tag = "7")]
     pub(crate) events: Vec<KeyEvent>,
-    /// What it has written, if it has placed objects while keys were watched. Nodes of earlier versions tell nothing.
+    /// The written keys and their timestamps, if the program had both placed objects and watched keys. Nodes of earlier releases
+    /// leave it empty.
     #[prost(message, repeated, tag = "8")]
     pub(crate) placed: Vec<Dated>,
 }
 
-/// A message of a script.
+/// A Pub/Sub message published by a script.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Published {
     #[prost(bytes = "bytes", tag = "1")]
@@ -206,43 +211,43 @@ pub(crate) struct Published {
 }
 
 impl Listing {
-    /// Whether it has all keys that match.
+    /// Whether the listing contains all matching keys.
     pub(crate) fn is_complete(&self) -> bool {
         self.cursor == 0 && self.count == 0
     }
 }
 
 impl Dated {
-    /// `None`: the key holds nothing, not even a deletion.
+    /// Returns `None` if the object is empty, without even a tombstone.
     pub(crate) fn of(key: &Bytes, object: &Object) -> Option<Self> {
         object.max_timestamp().map(|Hlc(written)| Self { key: key.clone(), written })
     }
 }
 
 impl Placed {
-    /// A key that is to hold what can be seen of an object.
+    /// Creates a write of an object's visible value to a key.
     pub(crate) fn new(key: &Bytes, object: &Object) -> Self {
         Self { key: key.clone(), object: object.encode() }
     }
 
-    /// What the key is to hold.
+    /// Decodes the object to write.
     pub(crate) fn object(&self) -> Result<Object, CodecError> {
         Object::decode(self.object.clone())
     }
 }
 
 impl Answer {
-    /// One of a program that was carried out.
+    /// Decodes the result of a program.
     ///
     /// # Errors
-    /// The program's.
+    /// Fails if the program failed or its result cannot be decoded.
     pub(crate) fn read(encoded: Bytes) -> Result<Self, CommandError> {
         let unreadable = |_| RequestError::Storage(String::from("the reply of a transaction cannot be read"));
         let answer = Self::decode(encoded).map_err(unreadable)?;
         if answer.failed.is_empty() { Ok(answer) } else { Err(CommandError::Text(answer.failed)) }
     }
 
-    /// Tells what it has done to keys, and sends the messages of its scripts.
+    /// Publishes the program's keyspace events and the messages of its scripts.
     pub(crate) async fn publish(&mut self, store: &dyn KeyValue) {
         if !self.events.is_empty() {
             store.tell(&std::mem::take(&mut self.events));

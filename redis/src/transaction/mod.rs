@@ -1,4 +1,4 @@
-//! What a transaction executes: programs of commands, and scripts, over the keys that were read.
+//! The execution of transactions: programs of commands and scripts, which run against a snapshot of their keys.
 
 pub(crate) mod command;
 pub(crate) mod functions;

@@ -1,7 +1,7 @@
-//! What the RESP front end has a transaction do: commands, carried out one after the other over the keys that were read.
+//! Executes the programs that the RESP front end submits as transactions: sequences of commands that run against a snapshot.
 //!
-//! A program may be run again, so it has no effect but what it returns. The front end sends the messages that it publishes once it has
-//! taken place.
+//! A program may be retried, so it has no side effects other than its result. The front end publishes the program's messages
+//! after the transaction commits.
 
 use super::command::{block_on, carry_out, found};
 use super::legacy::transfer;
@@ -28,13 +28,13 @@ use std::sync::Arc;
 use std::time::Instant;
 use xxhash_rust::xxh3::Xxh3;
 
-/// Tells one state of a key from any other. What replicas remember of earlier deletions plays no part, since they forget it at
-/// different times.
+/// Hashes the state of a key: its visible value and latest timestamp. Ignores the metadata of earlier deletions, because replicas
+/// garbage-collect it at different times.
 pub(crate) fn state_hash(object: &Object, now_ms: u64) -> u64 {
     hash_since(object.max_timestamp().map_or(0, |timestamp| timestamp.0), object, now_ms)
 }
 
-/// The same of what can be seen of a key, whenever it was written.
+/// Hashes only the visible value of a key, ignoring its timestamp.
 pub(crate) fn content_hash(object: &Object, now_ms: u64) -> u64 {
     hash_since(0, object, now_ms)
 }
@@ -65,7 +65,7 @@ pub struct Runner {
 }
 
 impl Runner {
-    /// One that holds what is written to the limits.
+    /// Creates a runner that enforces these limits on writes.
     #[must_use]
     pub fn new(limits: Arc<Limits>) -> Self {
         Self { limits }
@@ -134,7 +134,7 @@ impl Programs for Runner {
     }
 }
 
-/// What came of a program, or of a step of a transfer.
+/// Builds the result of a program or of a transfer step.
 fn ended(effects: ProgramEffects, replies: Vec<Bytes>, program: &Program, snapshot: &Snapshot) -> Ran {
     match effects {
         ProgramEffects { elsewhere, unlisted, .. } if !(elsewhere.is_empty() && unlisted.is_empty()) => {
@@ -143,7 +143,7 @@ fn ended(effects: ProgramEffects, replies: Vec<Bytes>, program: &Program, snapsh
         ProgramEffects { missing, .. } if !missing.is_empty() => Ran::NeedsKeys(missing),
         ProgramEffects { refused: Some(why), .. } => failed(why),
         ProgramEffects { mut writes, published, events, .. } => {
-            // What a step is given of another slot is deleted there by the next one.
+            // Drop the writes to objects supplied from another slot. The next step deletes them in that slot.
             writes.retain(|(key, _)| program.transfer.as_ref().is_none_or(|transfer| transfer.writes_to(key)));
             let writes = snapshot.backdated(writes);
             let mut answer = Answer { replies, published, events, ..Answer::default() };
@@ -155,7 +155,7 @@ fn ended(effects: ProgramEffects, replies: Vec<Bytes>, program: &Program, snapsh
     }
 }
 
-/// Makes a key hold what can be seen of an object.
+/// Writes the visible value of a placed object to its key.
 fn store_placed(store: &SnapshotStore, placed: &Placed) -> Result<(), CommandError> {
     let object =
         placed.object().map_err(|error| CommandError::Text(format!("ERR an object cannot be read: {error}")))?;
@@ -164,13 +164,14 @@ fn store_placed(store: &SnapshotStore, placed: &Placed) -> Result<(), CommandErr
     block_on(several_keys::store_computed(&there, &key, &Found::new(object, store.now_ms())))
 }
 
-/// A user from a line; `None`: one with all rights. A line that cannot be read is a user without rights.
+/// Parses a user from an ACL line. An empty line yields `None`, which means unrestricted. An invalid line yields a user without
+/// permissions.
 fn user_of(line: &str) -> Option<Arc<User>> {
     let known = || acl_file::parse(line).ok()?.into_values().next();
     (!line.is_empty()).then(|| known().unwrap_or_else(|| Arc::new(User::without_rights(String::new()))))
 }
 
-/// An end that writes nothing.
+/// Builds a result without writes.
 fn nothing(answer: &Answer) -> Ran {
     Ran::Done { reply: answer.encode_to_vec().into(), writes: Vec::new() }
 }
@@ -180,14 +181,14 @@ fn failed(why: String) -> Ran {
 }
 
 impl Reply {
-    /// The reply as the protocol writes it.
+    /// Encodes the reply in this version of RESP.
     pub(crate) fn encoded(self, protocol: Protocol) -> Bytes {
         let mut output = Output::default();
         self.encode(protocol, &mut output);
         output.into_bytes()
     }
 
-    /// Whether it says that there is nothing.
+    /// Whether this is a null reply.
     pub(crate) fn is_null(&self) -> bool {
         match self {
             Self::Null | Self::NullArray => true,
@@ -196,7 +197,7 @@ impl Reply {
         }
     }
 
-    /// A reply that was [encoded](Reply::encoded).
+    /// Wraps a reply that is already [encoded](Reply::encoded).
     pub(crate) fn of_encoded(encoded: Bytes) -> Self {
         match encoded.strip_prefix(b"-") {
             Some(error) => Self::Error(String::from_utf8_lossy(error).trim_end().to_owned()),
@@ -211,7 +212,7 @@ mod tests {
     use dynamo::object::{Actor, Payload, Value};
 
     #[test]
-    fn what_is_remembered_of_a_deletion_is_no_change() {
+    fn state_hash_ignores_superseded_tombstones() {
         let written = |birth, payload| {
             let value = Value { timestamp: Hlc::from_wall(birth), expires_at_ms: None, payload };
             Object::default().overwrite(Actor { incarnation: 1, birth }, value)

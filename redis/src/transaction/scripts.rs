@@ -1,7 +1,7 @@
-//! SCRIPT, and the scripts that EVALSHA can name. Libraries of functions are kept beside them.
+//! SCRIPT, and the storage of scripts for EVALSHA. Function libraries are stored in the same database.
 //!
-//! What was loaded is a key of a database of its own, so every node finds it, also after a restart. What was only run is
-//! known to the node that was asked, as long as others do not take its place; clients send it again to others.
+//! SCRIPT LOAD stores a script as a key in an internal database, so every node can find it, even after a restart. A script that
+//! was only run with EVAL is cached on the receiving node until it is evicted, and clients must send it again to other nodes.
 
 use super::functions::Functions;
 use super::script::sha_of;
@@ -22,13 +22,12 @@ use std::collections::HashMap;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Most bytes of scripts that a node remembers.
+/// Maximum total size of a node's script cache, in bytes.
 const BYTES_MAX: usize = 8 << 20;
-/// How long a node remembers a script without looking whether it is still there: SCRIPT FLUSH may have been sent to
-/// another.
+/// How long a node uses a cached script before checking that it is still stored. Another node may have received a SCRIPT FLUSH.
 const FRESH: Duration = Duration::from_secs(10);
 
-/// Scripts that this node remembers, by their SHA-1.
+/// This node's cache of scripts, by SHA-1.
 #[derive(Debug, Default)]
 pub(crate) struct Scripts {
     functions: Functions,
@@ -44,12 +43,12 @@ struct ScriptCache {
 #[derive(Debug)]
 struct Script {
     text: Bytes,
-    /// When it was seen in the store last; `None`: it was only run.
+    /// When the script was last found in the store, or `None` if it was only run with EVAL.
     stored: Option<Instant>,
 }
 
 impl Scripts {
-    /// Remembers a script that was run.
+    /// Caches a script that was run with EVAL.
     pub(crate) fn remember(&self, text: &Bytes) {
         self.keep(sha_of(text), text, false);
     }
@@ -62,14 +61,14 @@ impl Scripts {
         if known.bytes + text.len() > BYTES_MAX {
             *known = ScriptCache::default();
         }
-        // A slice of what a client has sent would keep all of it.
+        // Copy the script, because a slice would retain the client's whole request buffer.
         let script = Script { text: Bytes::copy_from_slice(text), stored: is_stored.then(Instant::now) };
         if known.scripts.insert(sha, script).is_none() {
             known.bytes += text.len();
         }
     }
 
-    /// The script of this name, in whatever case.
+    /// Looks up a script by its SHA-1, case-insensitively.
     pub(crate) async fn find(&self, store: &dyn KeyValue, sha: &Bytes) -> Result<Option<Bytes>, CommandError> {
         let sha = String::from_utf8_lossy(sha).to_ascii_lowercase();
         if let Some(script) = self.known.lock().scripts.get(&sha)
@@ -93,17 +92,18 @@ impl Scripts {
     }
 }
 
-/// The database of scripts, where no client comes.
+/// Returns the internal scripts database, which clients cannot access.
 pub(crate) fn of_scripts(store: &dyn KeyValue) -> Store<'_> {
     Store::of(store, Database::OF_SCRIPTS)
 }
 
-/// The set that has the name of a loaded script: one of 256, by how the name begins, since at level 1 a set holds some 15,000.
+/// Returns the key of the set that lists a loaded script. There are 256 sets, chosen by the prefix of the SHA-1, because at data
+/// level 1 a set holds only about 15,000 members.
 fn loaded_set(name: &str) -> Bytes {
     Bytes::from(format!("loaded:{name:.2}"))
 }
 
-/// An EVALSHA or FCALL as the EVAL that it stands for, and a GEOADD as its ZADD; any other command as it is.
+/// Translates EVALSHA and FCALL to the equivalent EVAL, and GEOADD to ZADD. Returns other commands unchanged.
 pub(crate) async fn resolved(
     scripts: &Scripts,
     store: &dyn KeyValue,
@@ -142,7 +142,7 @@ pub(crate) async fn answer(
             super::script::check(text)?;
             let sha = sha_of(text);
             let store = of_scripts(store);
-            // Its name first: a script that is in its set can be found by FLUSH.
+            // Add the SHA-1 to its set first, so that SCRIPT FLUSH can find every stored script.
             store.change(&loaded_set(&sha), Change::AddMembers(vec![Bytes::from(sha.clone())])).await?;
             store.overwrite(Bytes::from(sha.clone()), text.clone(), None).await?;
             scripts.keep(sha.clone(), text, true);
@@ -191,7 +191,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_script_that_runs_again_pushes_out_no_other() {
+    fn rerunning_a_cached_script_evicts_no_other() {
         let scripts = Scripts::default();
         let [long, short] = [BYTES_MAX - 10, 9].map(|bytes| Bytes::from(vec![b' '; bytes]));
         for text in [&long, &short, &short] {

@@ -1,9 +1,10 @@
-//! The store as a transaction sees it: what its keys hold, and its own writes, in memory.
+//! A transaction's in-memory view of the store: a snapshot of its keys, overlaid with its own writes.
 //!
-//! It is a [`KeyValue`] like any other, so commands do within a transaction what they do outside. Nothing waits here.
+//! It implements [`KeyValue`], so commands use the same code inside and outside a transaction. No operation waits.
 //!
-//! A transaction may ask for a key that has to be read first. It is told that there is nothing, and goes on, only to find out what
-//! else it may ask for: what it did counts for nothing, and it runs again once those keys were read, too.
+//! A transaction may access a key that is not in the snapshot. The key then appears to be missing, and execution continues
+//! speculatively, only to discover which other keys are needed. The results are discarded, and the transaction is retried once
+//! those keys have been read.
 
 use super::messages::{Listing, Program, Published};
 use crate::broker::events::KeyEvent;
@@ -29,11 +30,11 @@ use std::mem::take;
 use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Most keys that are found out about in one run.
+/// Maximum number of missing keys to discover in one run.
 pub(crate) const GUESSES_MAX: usize = 1000;
 /// Maximum size of the keyspace events of a transaction. Further events are dropped.
 const EVENTS_BYTES_MAX: usize = 1 << 20;
-/// Up to this many events may be larger in total, so that an atomic `EXEC` on long keys loses none.
+/// The first `FIRST_EVENTS` events have a higher size limit, so that an atomic `EXEC` on long keys loses none.
 const FIRST_EVENTS: usize = 10_000;
 const FIRST_EVENTS_BYTES_MAX: usize = 8 << 20;
 
@@ -43,57 +44,57 @@ pub(crate) struct SnapshotStore(Arc<Shared>);
 
 struct Shared {
     limits: Arc<Limits>,
-    /// Of the ring.
+    /// The ring's data level.
     level: u32,
     state: Mutex<State>,
 }
 
 struct State {
-    /// What keys held before it.
+    /// The objects as they were before the transaction.
     before: Arc<dyn Objects>,
-    /// Those that were asked for, with its own writes.
+    /// The objects accessed so far, including the transaction's own writes.
     objects: HashMap<Bytes, Object>,
-    /// Those that were written, and in which order they were first.
+    /// The written keys, as a set and in the order of their first writes.
     written: BTreeSet<Bytes>,
     order: Vec<Bytes>,
     written_bytes: usize,
-    /// What each write of the command that runs has replaced.
+    /// The undo log of the current command: the object that each write replaced.
     replaced: Vec<(Bytes, Object)>,
-    /// Of the next write.
+    /// The actor and timestamp for the next write.
     by: By,
-    /// Keys by pattern.
+    /// The available results for KEYS and SCAN.
     listings: Vec<Listing>,
-    /// Whether it has executed a SCAN.
+    /// Whether the transaction has executed a SCAN.
     has_scanned: bool,
-    /// Hash slot of all keys; `None`: there are none yet, or there may be several.
+    /// The hash slot of all keys. `None` if there are no keys yet, or if they may be in several slots.
     slot: Option<u16>,
     several_slots: bool,
-    /// What the next random number comes from.
+    /// The seed of the next random number.
     seed: u64,
     tells_events: bool,
-    /// Events that the command which runs has told itself.
+    /// The keyspace events that the current command's handler has published itself.
     told: Vec<KeyEvent>,
-    /// Bytes of all events so far.
+    /// Total size in bytes of all events so far.
     event_bytes: usize,
     effects: ProgramEffects,
 }
 
-/// What a transaction leaves behind.
+/// The effects of running a transaction.
 #[derive(Default)]
 pub(crate) struct ProgramEffects {
-    /// Why nothing of it may be written, since it has met a limit.
+    /// The error, if the transaction exceeded a limit. None of its writes may then be stored.
     pub(crate) refused: Option<String>,
-    /// Keys that it asked for and that were not read. The first is certain to be needed, the others are a guess.
+    /// Keys that it accessed but that are not in the snapshot. The first is certainly needed, and the others are speculative.
     pub(crate) missing: Vec<Bytes>,
-    /// The same in other slots, and whatever was asked for after one of them.
+    /// Missing keys in other slots, and all missing keys accessed after the first of those.
     pub(crate) elsewhere: Vec<Bytes>,
-    /// Patterns of keys that it asked for in vain.
+    /// Listings that it requested but that were not available.
     pub(crate) unlisted: Vec<Listing>,
-    /// Messages for when it has taken place.
+    /// Messages to publish after the transaction commits.
     pub(crate) published: Vec<Published>,
-    /// What it has done to keys, if a client wants to hear that.
+    /// Its keyspace events, if some client listens to them.
     pub(crate) events: Vec<KeyEvent>,
-    /// Keys that it changed, with their objects, in the order in which it wrote them first. Empty until it ends.
+    /// The changed keys with their objects, in the order of their first writes. Empty until the transaction ends.
     pub(crate) writes: Vec<(Bytes, Object)>,
 }
 
@@ -121,9 +122,9 @@ impl SnapshotStore {
         Self(Arc::new(Shared { limits, level: snapshot.by.level, state: Mutex::new(state) }))
     }
 
-    /// One that has nothing but these objects.
+    /// Creates a store that contains only these objects.
     pub(crate) fn of(objects: HashMap<Bytes, Object>, now_ms: u64) -> Self {
-        // A collection may be too large for a reply.
+        // Lift the reply size limit, which a whole collection may exceed.
         let limits = Arc::new(Limits { connection_reply_bytes_max: usize::MAX, ..Limits::default() });
         let (actor, timestamp) = (Actor { incarnation: 0, birth: 0 }, Hlc::from_wall(now_ms));
         let by = By { actor, timestamp, now_ms, level: LEVEL_NEWEST };
@@ -131,13 +132,12 @@ impl SnapshotStore {
         Self::new(limits, &Snapshot { objects: Arc::new(objects), slot: None, by }, &program)
     }
 
-    /// How many keys were asked for that were not read. If there are any, what was done is to be done again.
+    /// Returns how many accessed keys are not in the snapshot. If there are any, the transaction must be retried.
     pub(crate) fn missing_keys(&self) -> usize {
         self.0.state.lock().effects.missing_keys()
     }
 
-    /// Carries out a command. If it fails, what it has written is undone: of a collection, some pages without the others would be
-    /// damage.
+    /// Executes a command, and rolls back its writes if it fails. Otherwise, writing only some pages could corrupt a collection.
     pub(crate) fn all_or_nothing<T>(
         &self,
         command: impl FnOnce() -> Result<T, CommandError>,
@@ -155,15 +155,17 @@ impl SnapshotStore {
         done
     }
 
-    /// Takes note of the events of the command that has just been carried out, if a client wants to hear of them. They are made of what it
-    /// has left of a key that is named as it is stored: whether that is there; `None`: it has not written the key.
+    /// Records the keyspace events of the command that was just executed, if some client listens to them.
+    ///
+    /// `make` builds the events. It receives a function that returns whether a stored key exists after the command, or `None` if
+    /// the command did not write the key.
     pub(crate) fn note_events(&self, make: impl FnOnce(&dyn Fn(&Bytes) -> Option<bool>) -> Vec<KeyEvent>) {
         let mut state = self.0.state.lock();
         if !state.tells_events || state.replaced.is_empty() || state.has_too_many_events() {
             return;
         }
         let written: HashSet<&Bytes> = state.replaced.iter().map(|(key, _)| key).collect();
-        // Whether its time is over is told when it is found expired.
+        // Ignore expiry here. A separate event is published when the key is found to have expired.
         let is_there = |key: &Bytes| state.objects.get(key).is_some_and(|object| object.visible(0).is_some());
         let events = make(&|key| written.contains(key).then(|| is_there(key)));
         let told = take(&mut state.told);
@@ -176,23 +178,24 @@ impl SnapshotStore {
         }
     }
 
-    /// Whether what was written at this time is gone from the database of a key, which is named as it is stored.
+    /// Whether a flush of this stored key's database has removed writes with this timestamp.
     pub(crate) fn is_flushed(&self, key: &Bytes, written: Hlc) -> bool {
         self.0.state.lock().before.is_flushed(key, written)
     }
 
-    /// Has nothing of the transaction written, unless it is run again. For limits that it meets half way.
+    /// Discards all writes of this run of the transaction. Used when it exceeds a limit partway through.
     pub(crate) fn refuse(&self, why: String) {
         self.0.state.lock().effects.refused.get_or_insert(why);
     }
 
-    /// The time in microseconds since 1970, which stands still. Two transactions rarely have the same.
+    /// Returns the time in microseconds since 1970. The clock is frozen during a transaction, but two transactions rarely get the
+    /// same value.
     pub(crate) fn now_us(&self) -> u64 {
         let by = self.0.state.lock().by;
         by.now_ms * 1000 + u64::from(by.timestamp.counter() % 1000)
     }
 
-    /// Ends it, and returns what is left.
+    /// Ends the transaction's run, and returns its effects.
     pub(crate) fn leave(&self) -> ProgramEffects {
         let mut state = self.0.state.lock();
         let written = take(&mut state.order);
@@ -200,8 +203,8 @@ impl SnapshotStore {
         ProgramEffects { writes, ..take(&mut state.effects) }
     }
 
-    /// The keys for a SCAN, and the next cursor. Each listing executes the program again, so only the first SCAN heeds its `COUNT`: a script
-    /// that sends another is taken to walk over all keys.
+    /// Returns the keys for a SCAN, and the next cursor. Each new listing restarts the program, so only the first SCAN honours
+    /// its `COUNT`. A script that calls SCAN again is assumed to iterate over all keys.
     pub(crate) fn scanned(
         &self,
         scope: Database,
@@ -221,17 +224,17 @@ impl SnapshotStore {
         )
     }
 
-    /// The keys of a listing as they were when the transaction first asked for it, and the next cursor.
+    /// Returns the keys of a listing, as of when the transaction first requested it, and the next cursor.
     pub(crate) fn listed(&self, scope: Database, wanted: Listing) -> (Vec<Bytes>, u64) {
         let mut state = self.0.state.lock();
         let wanted = Listing { database: scope.number().into(), ..wanted };
-        // Earlier releases answer each request with a complete listing.
+        // Earlier releases respond to every request with a complete listing.
         let known = state.listings.iter().find(|known| {
             (known.database, &known.pattern) == (wanted.database, &wanted.pattern)
                 && (known.is_complete() || (known.cursor, known.count) == (wanted.cursor, wanted.count))
         });
         if let Some(known) = known {
-            // Without those that it has deleted since.
+            // Omit the keys that the transaction has deleted since.
             let is_there = |key: &&Bytes| {
                 let key = scope.stored(key);
                 !state.written.contains(&key)
@@ -239,7 +242,7 @@ impl SnapshotStore {
             };
             return (known.keys.iter().filter(is_there).cloned().collect(), known.next);
         }
-        // Not on a guess: it may take a walk over all keys.
+        // Do not request a listing speculatively, because it may require a scan of all keys.
         if state.effects.missing_keys() == 0 {
             state.effects.unlisted.push(wanted);
         }
@@ -270,14 +273,14 @@ impl State {
         &self.objects[key]
     }
 
-    /// Takes note of a key that has to be read first.
+    /// Records a key that must be read before the transaction is retried.
     fn miss(&mut self, key: &Bytes) {
         let effects = &mut self.effects;
         if effects.missing_keys() >= GUESSES_MAX {
             return;
         }
         let here = self.several_slots || *self.slot.get_or_insert_with(|| slot(key)) == slot(key);
-        // With a key of another slot it is no transaction on one slot any more; a guess does not decide that.
+        // A key of another slot turns this into a multi-slot transaction, which a speculative access must not cause.
         if !effects.elsewhere.is_empty() || (!here && effects.missing_keys() == 0) {
             effects.elsewhere.push(key.clone());
         } else if here {
@@ -285,7 +288,8 @@ impl State {
         }
     }
 
-    /// The actor and timestamp of a write to a key: later than each write before it, and than what the key holds.
+    /// Returns the actor and timestamp for a write to a key. The timestamp is later than that of every earlier write and of the
+    /// key's value.
     fn next(&mut self, key: &Bytes) -> By {
         let newest = self.object(key).max_timestamp().unwrap_or_default();
         self.by.timestamp = self.by.timestamp.max(newest).next();
@@ -310,7 +314,7 @@ impl State {
         Ok(())
     }
 
-    /// Undoes what a command has written. So many keys, and bytes, were written before it.
+    /// Rolls back the current command's writes. `keys` and `bytes` are the totals that were written before it.
     fn undo(&mut self, keys: usize, bytes: usize) {
         for (key, object) in self.replaced.drain(..).rev() {
             self.objects.insert(key, object);
@@ -326,7 +330,7 @@ impl State {
 impl KeyValue for SnapshotStore {
     async fn get(&self, key: Bytes, options: Consistency) -> Result<Object, RequestError> {
         let mut state = self.0.state.lock();
-        // What was found of a page is another state of it, so it is asked for once more.
+        // A strict read of a loaded page means that its hash did not match, so request the page again.
         let is_asked_again = options.strict && is_page(&key) && state.objects.contains_key(&key);
         if is_asked_again && !state.effects.missing.contains(&key) && !state.effects.elsewhere.contains(&key) {
             state.miss(&key);
@@ -342,7 +346,7 @@ impl KeyValue for SnapshotStore {
             }
         }
         let mut state = self.0.state.lock();
-        // There never was a page of the name that a new one is given.
+        // A new page's key has never been used, so it need not be read first.
         if is_page(&key) && write.causality == Causality::Context(Context::default()) {
             state.objects.entry(key.clone()).or_default();
         }
@@ -350,7 +354,7 @@ impl KeyValue for SnapshotStore {
         let before = state.object(&key);
         let existed = before.visible(now_ms).is_some();
         if !existed && write.payload == Payload::Tombstone {
-            // Over several slots, each key that is written takes a step of its own.
+            // Skip the tombstone: across several slots, each written key costs a separate step.
             return Ok(Written { timestamp, context: before.context(), existed });
         }
         let value = Value { timestamp, expires_at_ms: write.expires_at_ms, payload: write.payload };
@@ -383,14 +387,15 @@ impl KeyValue for SnapshotStore {
         Err(RequestError::Invalid(String::from("a transaction within a transaction")))
     }
 
-    /// Kept until the transaction has taken place. Nobody knows yet who will listen then; some scripts stop if nobody does.
+    /// Buffers the message until the transaction commits. The number of subscribers is not known yet, so this returns 1, because
+    /// some scripts stop if there are none.
     async fn publish(&self, message: Message) -> u64 {
         let Message { channel, payload, sharded } = message;
         self.0.state.lock().effects.published.push(Published { channel, payload, sharded });
         1
     }
 
-    /// Behind the other events of the command that runs.
+    /// Buffers the events, which are published after the current command's other events.
     fn tell(&self, events: &[KeyEvent]) {
         let mut state = self.0.state.lock();
         if state.tells_events {
@@ -428,7 +433,7 @@ impl KeyValue for SnapshotStore {
         xxh3_64(&state.seed.to_le_bytes())
     }
 
-    /// From who writes, and when: the transaction may run again, and has to do the same then.
+    /// Derives the number from the actor and timestamp, because a retry of the transaction must behave identically.
     fn unique_number(&self) -> u64 {
         let mut state = self.0.state.lock();
         state.by.timestamp = state.by.timestamp.next();

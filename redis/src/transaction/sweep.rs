@@ -1,5 +1,5 @@
-//! Deletes pages that no key names any more: their collection was deleted or replaced, or has expired. And removes fields of hashes
-//! that have expired.
+//! Programs for garbage collection. They delete the pages of collections that were deleted, replaced or have expired, and the
+//! expired fields of hashes.
 
 use super::command::block_on;
 use super::messages::{Answer, Program};
@@ -16,19 +16,21 @@ use bytes::Bytes;
 use dynamo::object::{By, Object, Payload, Value};
 use prost::Message;
 
-/// Most pages that are deleted at once because another one says that they are not used, and bytes of them.
+/// Maximum number and total size in bytes of the pages that one transaction deletes from a free list.
 const UNUSED_MAX: usize = 512;
 const UNUSED_BYTES_MAX: usize = HELD_BYTES_MAX / 2;
 
-/// The program that deletes pages of one collection, unless a key names it. If the page of number zero is among them, it has to
-/// be the last of all. With a single page that [holds the numbers of others](PageKey::is_of_unused), it deletes those in any case.
+/// Builds the program that deletes pages of one collection, unless a key still references it. Page zero must be the last of the
+/// collection's pages to be deleted.
+///
+/// If the only page is a [free list](PageKey::is_of_unused), the program unconditionally deletes the pages that it lists.
 #[must_use]
 pub fn sweep_program(pages: Vec<Bytes>) -> Bytes {
     Program { swept: pages, ..Program::default() }.encode_to_vec().into()
 }
 
-/// Runs it. The key is read from a quorum like any other, and written in the same step: so no older state of it that names the
-/// pages can come back.
+/// Executes a sweep. The collection's key is read from a quorum and rewritten in the same transaction, so that no older version
+/// that references the pages can reappear.
 pub(super) fn run(pages: &[Bytes], snapshot: &Snapshot) -> Ran {
     let done = |writes| Ran::Done { reply: Answer::default().encode_to_vec().into(), writes };
     let Some(page) = pages.first().and_then(PageKey::of_stored) else { return done(Vec::new()) };
@@ -46,10 +48,10 @@ pub(super) fn run(pages: &[Bytes], snapshot: &Snapshot) -> Ran {
     if let Some(key) = objects.pop().and_then(|owner| Some(owner.visible(now_ms)?.string())) {
         let Some(object) = snapshot.objects.get(&key) else { return Ran::NeedsKeys(vec![key]) };
         let is_named = named_by(&object).any(|tree| tree == page.tree);
-        // Whether it has expired is not for one clock to say: it is removed like any key first.
+        // A single node's clock must not decide that the key has expired. It must first be deleted like any other expired key.
         match (object.visible(0).is_some(), is_named) {
             (true, true) => return done(Vec::new()),
-            // Another deletion at the same time was later.
+            // A concurrent deletion won, but a sibling still references the pages.
             (false, true) => writes.push((key, deleted(&object))),
             _ if !object.is_empty() => writes.push((key, object)),
             _ => {}
@@ -60,13 +62,13 @@ pub(super) fn run(pages: &[Bytes], snapshot: &Snapshot) -> Ran {
     done(snapshot.backdated(writes))
 }
 
-/// Each write is later than the one before.
+/// Overwrites an object, with a timestamp later than that of the previous write.
 fn replaced(object: &Object, payload: Payload, by: &mut By) -> Object {
     by.timestamp = by.timestamp.next();
     object.overwrite(by.actor, Value { timestamp: by.timestamp, expires_at_ms: None, payload })
 }
 
-/// Deletes some of the pages that one of them says are not used, and leaves it with the others.
+/// Deletes a batch of the pages in a free list, and rewrites the list with the remainder.
 fn delete_unused(list: PageKey, snapshot: &Snapshot) -> Ran {
     let key = list.stored();
     let Some(object) = snapshot.objects.get(&key) else { return Ran::NeedsKeys(vec![key]) };
@@ -92,26 +94,27 @@ fn delete_unused(list: PageKey, snapshot: &Snapshot) -> Ran {
     Ran::Done { reply: Answer::default().encode_to_vec().into(), writes }
 }
 
-/// The program that removes some fields of a hash that have expired. `tells_events`: whether a client wants to hear of it.
+/// Builds the program that deletes a batch of a hash's expired fields. `tells_events` is whether some client listens to keyspace
+/// events.
 #[must_use]
 pub fn expire_program(key: Bytes, tells_events: bool) -> Bytes {
     Program { expired: key, tells_events, ..Program::default() }.encode_to_vec().into()
 }
 
-/// What it has done to the hash, by its reply.
+/// Returns the keyspace events in the reply of an `expire_program`.
 #[must_use]
 pub fn events_of_program(reply: Bytes) -> Vec<KeyEvent> {
     Answer::read(reply).map(|answer| answer.events).unwrap_or_default()
 }
 
-/// Whether it has left some, by its reply.
+/// Whether expired fields remain, according to the reply of an `expire_program`.
 #[must_use]
 pub fn has_left_fields(reply: Bytes) -> bool {
     let replies = Answer::read(reply).map(|answer| answer.replies).unwrap_or_default();
     replies.first().is_some_and(|left| left.starts_with(b":") && left != ":0\r\n")
 }
 
-/// Removes them. If pages are missing, they are asked for, and it is done again.
+/// Deletes a batch of expired fields. If pages are missing, they are requested and the program is retried.
 pub(super) fn remove_fields(store: &SnapshotStore, key: &Bytes) -> Result<Reply, CommandError> {
     let (database, name) = Database::of_stored(key);
     let there = Store::of(store, database);
@@ -147,7 +150,8 @@ mod tests {
         Payload::Bytes(packed_tree(Kind::List, &head.encode_to_vec()))
     }
 
-    /// What becomes of a page if its key holds this: whether it is deleted, and what the key holds then.
+    /// Sweeps a page whose collection's key has this object. Returns whether the page was deleted, and the key's resulting
+    /// object.
     fn swept(key: Object) -> (bool, Object) {
         let (name, number) =
             (Bytes::from_static(b"key"), |number| PageKey { slot: 1, tree: TREE, number }.stored());
@@ -167,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn what_any_sibling_names_is_spared() {
+    fn pages_referenced_by_any_sibling_are_not_swept() {
         assert!(!swept(object(5, collection(TREE), None)).0);
         let beside =
             object(5, collection(TREE), None).merge(&object(9, Payload::Bytes(Bytes::from_static(b"x")), None));
@@ -179,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_gone_cannot_come_back() {
+    fn swept_collection_cannot_reappear() {
         let (is_deleted, after) =
             swept(object(5, collection(TREE), None).merge(&object(9, Payload::Tombstone, None)));
         assert!(is_deleted && named_by(&after).next().is_none() && after.visible(0).is_none());

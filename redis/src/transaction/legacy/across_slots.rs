@@ -1,16 +1,18 @@
-//! A step that touches keys of several hash slots, which no protocol here makes atomic.
+//! Executes a program whose keys are in several hash slots, without atomicity across the slots.
 //!
-//! It runs over what the keys are now, at the node that was asked, and what it wrote is then stored slot by slot, each in
-//! one step and only if the keys of that slot are still what they were. If they are not, it runs again over what the keys of that
-//! slot are by then. A slot that is done is written once more if that run leaves something else there, as long as nobody has written
-//! it since; else the program ends there. So no change of a key is lost, but others may see one slot changed and another not yet,
-//! and a failure may leave it so. What single commands move to another slot goes [another way](super::transfer).
+//! The program runs on the node that received it, against the current values of its keys. Its writes are then stored one slot at
+//! a time, each in a transaction that succeeds only if that slot's keys are unchanged. On a conflict, the program runs again with
+//! that slot's new values. If the new run has different writes for a slot that is already stored, that slot is corrected,
+//! provided that no other client has written to it since. Otherwise the program fails. No update is lost, but other clients may
+//! see only some of the slots changed, and a failure may leave them that way. Single commands that move data to another slot use
+//! a [transfer](super::transfer) instead.
 //!
-//! One that has to run again would be overtaken each time by quicker ones, such as those that fill a queue. So where that has happened of
-//! late, programs take turns, at whichever node they run: who has waited longest has the slot to itself.
+//! A program that must retry could be starved by faster ones, such as those that fill a queue. In slots with recent conflicts,
+//! programs on all nodes therefore take turns: the one that has waited longest gets exclusive use of the slot.
 //!
-//! Queues store a message first and then its name in a list. Whoever finds the name finds the message, too: slots are stored
-//! in the order in which the program wrote to them, and keys that it only reads are read once more after those that it writes.
+//! Job queues store a message first and then add its name to a list. A client that finds the name also finds the message, because
+//! slots are stored in the order in which the program wrote to them, and its read-only keys are read again after the keys that it
+//! writes.
 
 mod transfers;
 
@@ -38,45 +40,47 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 
-/// How often keys that a program only reads are read, if others keep changing them.
+/// Maximum number of times to read a program's read-only keys while other clients keep changing them.
 const LOOKS_MAX: usize = 4;
-/// How long a program waits for its turns. Then it runs beside the others all the same: they may wait for nodes that are away.
+/// Maximum time that a program waits for its turns. It then runs concurrently with the others, because they may be waiting for
+/// nodes that are down.
 const TURNS_WAIT_MAX: Duration = Duration::from_secs(30);
-/// How long it is in line before it says that it still waits. Shorter than a place in line lasts.
+/// Interval at which a waiting program renews its position in the wait queue. Shorter than the time after which a position
+/// expires.
 const IN_LINE: Duration = Duration::from_secs(2);
-/// How long programs take turns in a slot after one was overtaken there, or the last one has had its turn.
+/// How long programs keep taking turns in a slot after the last conflict or turn there.
 const CROWDED: Duration = Duration::from_secs(10);
-/// Most reads at once.
+/// Maximum number of concurrent reads.
 const READS_MAX: usize = 64;
-/// Most transfers at once.
+/// Maximum number of concurrent transfers.
 const TRANSFERS_MAX: usize = 1000;
 
 const STORED_IN_PART: CommandError = CommandError::Fixed(
     "ERR others write the same keys at the same time; what was written to some hash slots is stored, the rest is not",
 );
 
-/// Runs what touches several hash slots.
+/// Executes programs that access several hash slots, without atomicity across the slots.
 pub struct AcrossSlots {
     store: Arc<dyn KeyValue>,
     runner: Runner,
-    /// Slots in which a program of this node was overtaken, and when that was.
+    /// The slots in which a program on this node recently had a conflict, and when.
     overtaken: Mutex<HashMap<u16, Instant>>,
     transfers: Arc<Semaphore>,
 }
 
-/// What keys hold, or are to hold.
+/// Objects by key: either the values that were read or those to be written.
 pub(super) type ByKey = HashMap<Bytes, Object>;
 
-/// How a run has ended.
+/// The outcome of running a program.
 enum Ended {
-    /// What it wrote is stored.
+    /// Its writes have been stored.
     Stored(Answer),
-    /// It would write something, over what these keys hold.
+    /// It has writes, which were not stored. Contains the objects that it read.
     Writes(ByKey),
 }
 
 impl AcrossSlots {
-    /// Over a store.
+    /// Creates an executor for a store.
     #[must_use]
     pub fn new(store: Arc<dyn KeyValue>) -> Arc<Self> {
         let runner = Runner::new(Arc::new(store.limits().clone()));
@@ -84,7 +88,7 @@ impl AcrossSlots {
         Arc::new(Self { store, runner, overtaken: Mutex::default(), transfers })
     }
 
-    /// Runs a program over keys of several slots.
+    /// Executes a program whose keys are in several slots.
     pub(crate) async fn run(
         self: &Arc<Self>,
         program: Program,
@@ -102,7 +106,7 @@ impl AcrossSlots {
         }
     }
 
-    /// Runs a step of a transfer here.
+    /// Executes one step of a transfer on this node.
     async fn run_step(
         &self,
         program: Program,
@@ -115,7 +119,7 @@ impl AcrossSlots {
         }
     }
 
-    /// Runs a program at this node, and stores what it writes if that `is_stored`.
+    /// Runs a program on this node, and stores its writes if `is_stored` is set.
     async fn run_here(
         &self,
         program: Program,
@@ -130,19 +134,19 @@ impl AcrossSlots {
         let mut turns = self.take_turns(crowded, since_ms).await;
         let limit = self.store.limits().request_timeout;
         let (mut attempts, mut until) = (0, Instant::now() + limit);
-        // Of its turn, and the same for each run from then on, so that one which finds the same writes the same.
+        // The time is fixed once the program has its turn, so that retries that read the same values produce the same writes.
         let mut now_ms = self.store.now_ms();
         let (actor, level) = (placeholder_actor(), self.store.level());
         let mut done = Done { now_ms, consistency, slots: BTreeMap::new(), dates: HashMap::new() };
         while attempts < ATTEMPTS_MAX {
-            // No program has it any more, so nothing is copied.
+            // No snapshot references the map any more, so this does not copy it.
             let objects = Arc::make_mut(&mut shared);
-            // Some are read again.
+            // Some of the keys were read before, and are being read again.
             wanted.iter().for_each(|key| drop(objects.remove(key)));
             let held: usize = objects.values().map(Object::encoded_len).sum();
             match self.read_all(wanted.clone(), HELD_BYTES_MAX.saturating_sub(held)).await {
                 Ok(found) => objects.extend(found),
-                // Whether others than the first are needed may be a guess. If they are, the program asks for them again.
+                // Only the first key is certainly needed. If the program needs the others, it will request them again.
                 Err(RequestError::Invalid(_) | RequestError::KeyTooLong { .. }) if wanted.len() > 1 => {
                     wanted.truncate(1);
                     continue;
@@ -172,9 +176,9 @@ impl AcrossSlots {
                     }
                     let overtaken = wanted.first().map(|key| slot(key)).unwrap_or_default();
                     self.overtaken.lock().insert(overtaken, Instant::now());
-                    // What is stored in part goes on at once, before others build on it.
+                    // A partly stored program retries immediately, before other clients build on its writes.
                     if !turns.has(overtaken) && done.slots.is_empty() {
-                        // In the order of the slots, so that no two wait for each other.
+                        // Release all turns and reacquire them in slot order, to avoid deadlock.
                         drop(turns);
                         turns = self.take_turns(self.crowded(objects.keys()), since_ms).await;
                         (until, now_ms) = (Instant::now() + limit, self.store.now_ms());
@@ -184,12 +188,12 @@ impl AcrossSlots {
                 }
             }
         }
-        // As if it had written nothing.
+        // Roll back the slots that were already stored.
         self.store_all(&shared, Vec::new(), &mut done).await?;
         Err(CommandError::Contended)
     }
 
-    /// The slots of keys in which programs take turns.
+    /// Returns those slots of these keys in which programs currently take turns.
     fn crowded<'a>(&self, keys: impl IntoIterator<Item = &'a Bytes>) -> BTreeSet<u16> {
         let mut overtaken = self.overtaken.lock();
         overtaken.retain(|_, at| at.elapsed() < CROWDED);
@@ -202,7 +206,7 @@ impl AcrossSlots {
         crowded
     }
 
-    /// Waits for a turn in each of these slots. Those go first that began before.
+    /// Waits for a turn in each of these slots. Programs that started earlier go first.
     async fn take_turns(&self, slots: BTreeSet<u16>, since_ms: u64) -> Turns {
         let (mut turns, until) =
             (Turns { store: self.store.clone(), lines: Vec::new() }, Instant::now() + TURNS_WAIT_MAX);
@@ -210,7 +214,7 @@ impl AcrossSlots {
             let awaited = [Awaited::turn_in(slot)];
             let place = PlaceInLine { since_ms, number: self.store.unique_number() };
             turns.lines.push((slot, place));
-            // Earlier nodes give no turns.
+            // Nodes of earlier releases do not grant turns.
             while Instant::now() < until
                 && let Some(called) = self.store.join_wait_queues(&awaited, place)
                 && timeout(IN_LINE, called).await.is_err()
@@ -219,8 +223,8 @@ impl AcrossSlots {
         turns
     }
 
-    /// Reads the keys of slots once more to which nothing was written. Returns whether any has changed; if none has, there was a
-    /// moment at which all were as the program has found them.
+    /// Reads again the keys of the slots without writes. Returns whether any has changed. If none has, there was a moment at
+    /// which all keys had the values that the program read.
     async fn look_again(
         &self,
         objects: &mut ByKey,
@@ -255,8 +259,8 @@ impl AcrossSlots {
         Ok(found)
     }
 
-    /// Stores what a run has written, slot by slot: first where an earlier one has left something else. If something has changed meanwhile,
-    /// it returns the keys to be read again, first those of the slot that was not stored.
+    /// Stores a run's writes one slot at a time, after first correcting the slots in which an earlier run stored something
+    /// different. On a conflict, returns the keys to read again, starting with those of the conflicting slot.
     async fn store_all(
         &self,
         before: &ByKey,
@@ -287,7 +291,7 @@ impl AcrossSlots {
             let mut keys: Vec<Bytes> = watched.iter().map(|watched| watched.key.clone()).collect();
             if !self.store_if_unchanged(watched, before, &written, done).await? {
                 if done.slots.is_empty() {
-                    // They may have been flushed.
+                    // The conflict may have been a flush, so read the keys of the other slots again too.
                     keys.extend(before.keys().filter(|key| slot(key) != number).cloned());
                 }
                 return Ok(Some(keys));
@@ -297,7 +301,8 @@ impl AcrossSlots {
         Ok(None)
     }
 
-    /// What has to be written to a slot that an earlier run has written to, and as what its keys are to be found; `None`: nothing.
+    /// Computes the correction for a slot that an earlier run has written: the expected states of its keys, and the objects to
+    /// write. Returns `None` if no correction is needed.
     async fn to_correct(
         &self,
         before: &ByKey,
@@ -324,7 +329,7 @@ impl AcrossSlots {
         for (key, object) in found.map_err(|error| done.failed(error))? {
             let left =
                 earlier.get(&key).or_else(|| before.get(&key)).map_or_else(|| hash(&Object::default()), hash);
-            // Another client may have written the very same, which must not be undone either.
+            // Also compare timestamps: another client may have written an identical value, which must not be undone either.
             let date = done.dates.get(&key).filter(|_| written.get(&key).is_some_and(|new| hash(new) != left));
             if hash(&object) != left || date.is_some_and(|&date| object.max_timestamp() != Some(date)) {
                 return Err(STORED_IN_PART);
@@ -337,16 +342,18 @@ impl AcrossSlots {
         Ok(Some((watched, written)))
     }
 
-    /// What a key is to hold still. When it was written is no matter, as far as all nodes know that: what is remembered of deleted keys goes
-    /// at any time. The state is that of the current time, which the slot's leader uses too: a key that has expired while the program ran has not
-    /// changed.
+    /// Returns the expected state of a key. If all nodes support it, only the content is compared and not the timestamp, because
+    /// tombstones can be garbage-collected at any time.
+    ///
+    /// The state is computed for the current time, which the slot's leader uses too, so a key that expired while the program ran
+    /// does not count as changed.
     fn watched(&self, key: Bytes, object: &Object) -> Watched {
         let by_content = self.store.level() >= LEVEL_NOTES;
         let hash = if by_content { content_hash } else { state_hash };
         Watched { key, state: hash(object, self.store.now_ms()), by_content }
     }
 
-    /// Stores objects of one slot in one step, unless one of the watched keys is not what it was, or something that was read has been flushed.
+    /// Atomically stores the objects of one slot, unless a watched key has changed or a key that was read has been flushed.
     async fn store_if_unchanged(
         &self,
         watched: Vec<Watched>,
@@ -355,7 +362,7 @@ impl AcrossSlots {
         done: &mut Done,
     ) -> Result<bool, CommandError> {
         let keys = watched.iter().map(|watched| &watched.key).chain(written.keys()).cloned().collect();
-        // What is there already keeps its timestamp, by which a later correction tells whether others have written it.
+        // Objects that are already stored keep their timestamps, which a later correction uses to detect writes by other clients.
         let placed = written.iter().filter(|(key, object)| !done.has_stored(key, object));
         let placed = placed.map(|(key, object)| Placed::new(key, object)).collect();
         let program = Program { watched, placed, sources: oldest(read, done.now_ms), ..Program::default() };
@@ -366,7 +373,8 @@ impl AcrossSlots {
     }
 }
 
-/// Whether a run names a large collection again that an earlier one has deleted or replaced. Its pages may be gone by now.
+/// Whether a run references a large collection that an earlier run has deleted or replaced. Its pages may have been deleted
+/// since.
 fn brings_back_pages(before: &ByKey, earlier: &ByKey, written: &ByKey) -> bool {
     let left: BTreeSet<u64> = earlier.values().flat_map(named_by).collect();
     let replaced = earlier.keys().filter_map(|key| before.get(key)).flat_map(named_by);
@@ -374,7 +382,7 @@ fn brings_back_pages(before: &ByKey, earlier: &ByKey, written: &ByKey) -> bool {
     written.values().flat_map(named_by).any(|tree| dropped.contains(&tree))
 }
 
-/// Of each database, the key that was written first. A flush that takes any of the keys takes that one.
+/// Returns the live key with the oldest timestamp in each database. A flush that removes any of the keys also removes that one.
 fn oldest(objects: &ByKey, now_ms: u64) -> Vec<Dated> {
     let there = objects.iter().filter(|(_, object)| object.visible(now_ms).is_some());
     let mut by_database = BTreeMap::new();
@@ -385,7 +393,7 @@ fn oldest(objects: &ByKey, now_ms: u64) -> Vec<Dated> {
     by_database.into_values().map(|(Hlc(written), key)| Dated { key: key.clone(), written }).collect()
 }
 
-/// The slots that a program has to itself, as far as others take turns, too. Given up when dropped.
+/// The turns that a program holds: advisory locks on slots, which exclude only other programs that take turns. Released on drop.
 struct Turns {
     store: Arc<dyn KeyValue>,
     lines: Vec<(u16, PlaceInLine)>,
@@ -405,25 +413,26 @@ impl Drop for Turns {
     }
 }
 
-/// What the runs of a program have stored so far.
+/// The writes that the runs of a program have stored so far.
 struct Done {
-    /// The time at which it began.
+    /// The time at which the program started.
     now_ms: u64,
     consistency: Consistency,
-    /// By slot. For its next run, their keys hold what they held before the first.
+    /// The stored objects, by slot. Later runs still see the values that these keys had before the first run.
     slots: BTreeMap<u16, ByKey>,
-    /// The timestamps that these keys were given.
+    /// The timestamps assigned to the stored keys.
     dates: HashMap<Bytes, Hlc>,
 }
 
 impl Done {
-    /// Whether an earlier run has left this under a key.
+    /// Whether an earlier run has stored this content under this key.
     fn has_stored(&self, key: &Bytes, object: &Object) -> bool {
         let earlier = self.slots.get(&slot(key)).and_then(|earlier| earlier.get(key));
         earlier.is_some_and(|earlier| content_hash(earlier, self.now_ms) == content_hash(object, self.now_ms))
     }
 
-    /// Once a slot is stored, no error may say that nothing was written, or have libraries send the command again.
+    /// Converts an error to `Uncertain` if any slot has been stored. The error must not claim that nothing was written, or cause
+    /// client libraries to retry the command.
     fn failed(&self, error: RequestError) -> RequestError {
         match self.slots.is_empty() {
             true => error,

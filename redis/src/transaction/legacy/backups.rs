@@ -1,10 +1,10 @@
-//! Which backups are under way. Each has a number, higher than those of all before it.
+//! The registry of running backups. Each backup has a number, which is higher than those of all earlier backups.
 //!
-//! A backup reads one hash slot after the other, so a [transfer](super::transfer) may go from one that is read later to one that was read
-//! before. So while a backup is under way, the slot from which something was taken keeps it.
+//! A backup reads the hash slots one at a time, so it could miss a value that a [transfer](super::transfer) moves from an unread
+//! slot to one already read. While a backup is running, the source slot therefore retains a copy of the value.
 //!
-//! A backup is under way for as long as its number is written down here, whatever clocks say. Once it is gone it never comes back: so a
-//! backup that finds it at its end knows that everything was kept.
+//! A backup counts as running for exactly as long as it is registered, regardless of clocks. A removed number is never registered
+//! again, so a backup that is still registered when it ends knows that all such values were retained.
 
 use crate::commands::store::{ATTEMPTS_MAX, read_strictly};
 use crate::database::Database;
@@ -14,66 +14,66 @@ use dynamo::object::{Change, Condition, Expiry, Outcome};
 use prost::Message;
 use std::collections::BTreeMap;
 
-/// After so long without a word, a backup is given up by nodes that keep something for it.
+/// Time without a renewal after which a node that retains data for a backup expires that backup.
 const COSTLY_SILENCE_MS_MAX: u64 = 30 * 60_000;
-/// The same by the next backup, if nothing is kept.
+/// Time without a renewal after which the next backup expires an earlier one. This applies if no data is retained for it.
 const SILENCE_MS_MAX: u64 = 12 * 3_600_000;
 
-/// What a store says of them.
+/// The registry of running backups, as stored in the cluster.
 #[derive(Clone, PartialEq, Message)]
 pub struct Backups {
-    /// The highest number so far.
+    /// The highest backup number issued so far.
     #[prost(uint64, tag = "1")]
     last: u64,
-    /// By number, when each that is under way has said so last, in milliseconds since 1970.
+    /// The time of each running backup's last renewal, in milliseconds since 1970, by backup number.
     #[prost(btree_map = "uint64, uint64", tag = "2")]
     heard_ms: BTreeMap<u64, u64>,
 }
 
 impl Backups {
-    /// Notes that one begins, and returns its number.
+    /// Registers a new backup, and returns its number.
     ///
     /// # Errors
-    /// [`RequestError`]. It may be noted all the same, until it is given up.
+    /// Returns the store's [`RequestError`]. The backup may still have been registered, and then remains so until it expires.
     pub async fn begin(store: &dyn KeyValue) -> Result<u64, RequestError> {
         let begun = Self::change(store, |backups, now_ms| {
             backups.heard_ms.retain(|_, heard_ms| *heard_ms + SILENCE_MS_MAX > now_ms);
-            // By the clock, in case this key was lost with all its copies.
+            // Use the clock as a lower bound, in case all replicas of this key were lost.
             backups.last = (backups.last + 1).max(now_ms);
             backups.heard_ms.insert(backups.last, now_ms);
         });
         Ok(begun.await?.last)
     }
 
-    /// Notes that one goes on. Returns whether it is still under way.
+    /// Renews a backup's registration. Returns whether it is still registered.
     ///
     /// # Errors
-    /// [`RequestError`].
+    /// Returns the store's [`RequestError`].
     pub async fn renew(store: &dyn KeyValue, number: u64) -> Result<bool, RequestError> {
         let renewed = Self::change(store, |backups, now_ms| {
             backups.heard_ms.entry(number).and_modify(|heard_ms| *heard_ms = now_ms);
         });
         let backups = match renewed.await {
             Ok(backups) => backups,
-            // Disks that are full can still be read.
+            // The write may have failed because disks are full, in which case reads still work.
             Err(_) => Self::read(store).await?.0,
         };
         Ok(backups.heard_ms.contains_key(&number))
     }
 
-    /// Notes that one needs nothing any more.
+    /// Unregisters a backup that no longer needs retained data.
     ///
     /// # Errors
-    /// [`RequestError`].
+    /// Returns the store's [`RequestError`].
     pub async fn end(store: &dyn KeyValue, number: u64) -> Result<(), RequestError> {
         Self::change(store, |backups, _| backups.heard_ms.retain(|other, _| *other != number)).await.map(drop)
     }
 
-    /// Gives up those that are silent, or all if there is no room for what they need. Returns a number below which none is under way, now
-    /// or later.
+    /// Expires the backups that have not been renewed in time, or all backups if there is no disk space for their retained data.
+    /// Returns a number below which no backup is running or ever will be.
     ///
     /// # Errors
-    /// [`RequestError`].
+    /// Returns the store's [`RequestError`].
     pub async fn ended_below(store: &dyn KeyValue, has_room: bool) -> Result<u64, RequestError> {
         let left = Self::change(store, |backups, now_ms| {
             backups.heard_ms.retain(|_, heard_ms| has_room && *heard_ms + COSTLY_SILENCE_MS_MAX > now_ms);
@@ -82,18 +82,18 @@ impl Backups {
         Ok(left.heard_ms.keys().next().copied().unwrap_or(left.last + 1))
     }
 
-    /// The highest number of one that is under way.
+    /// Returns the highest number of any running backup.
     pub(super) async fn newest(store: &dyn KeyValue) -> Result<Option<u64>, RequestError> {
         Ok(Self::read(store).await?.0.heard_ms.into_keys().next_back())
     }
 
-    /// Also as it is stored.
+    /// Reads the registry, and also returns its stored bytes.
     async fn read(store: &dyn KeyValue) -> Result<(Self, Option<Bytes>), RequestError> {
         let stored = read_strictly(store, &key()).await?.visible(0).map(|visible| visible.string());
         Ok((stored.clone().and_then(|stored| Self::decode(stored).ok()).unwrap_or_default(), stored))
     }
 
-    /// Changes it in one step, given the time, and returns it as it is then.
+    /// Applies `change`, which receives the current time, with compare-and-swap. Returns the updated registry.
     async fn change(store: &dyn KeyValue, change: impl Fn(&mut Self, u64)) -> Result<Self, RequestError> {
         for _ in 0..ATTEMPTS_MAX {
             let (before, stored) = Self::read(store).await?;
@@ -115,7 +115,7 @@ impl Backups {
     }
 }
 
-/// Where no client comes, and no `FLUSHALL`.
+/// Returns the key of the registry, which neither clients nor `FLUSHALL` can access.
 fn key() -> Bytes {
     Database::OF_SCRIPTS.stored(&Bytes::from_static(b"backups"))
 }

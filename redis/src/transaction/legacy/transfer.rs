@@ -1,20 +1,24 @@
-//! What one command takes from a hash slot and puts into another: RENAME, LMOVE, SMOVE and the like.
+//! Transfers: single commands, such as RENAME, LMOVE and SMOVE, that move a value from one hash slot to another.
 //!
-//! No step changes two slots. So that a node which ends in between loses nothing, each step leaves behind what the next one needs:
+//! No transaction here changes two slots. Each step persists the state that the next one needs, so that nothing is lost if a node
+//! crashes in between:
 //!
-//! 1. **Take.** In one step, it goes from its key to a hidden one of the same slot, with a note that says what the command was.
-//! 2. **Put.** In one step, it comes to its new key, with a mark that says so. Or the mark says why it cannot, as when the new key
-//!    has come to hold something of another type.
-//! 3. **Clean up.** The hidden key and the note are deleted, or it goes back to where it was; then the mark is deleted.
+//! 1. **Take.** Atomically moves the value from its key to a hidden key in the same slot, and writes a *note*: an intent record
+//!    that contains the command.
+//! 2. **Put.** Atomically writes the value to the destination key, with a *mark* that records the outcome. If the value is
+//!    refused, for example because the destination now has another type, the mark records the reason instead.
+//! 3. **Clean up.** Deletes the hidden key and the note, or returns a refused value to its source. Then deletes the mark.
 //!
-//! Whoever finds an old note goes on with the second step, whether its node has ended or is slow. The mark keeps that from being done
-//! twice, even once it is deleted: what is left of a deleted key goes only when all that was under way has ended
-//! (`dynamo::collect`).
+//! A node that finds an old note resumes at the second step, whether the original node has crashed or is only slow. The mark
+//! prevents that step from being applied twice. This holds even after the mark is deleted, because its tombstone is
+//! garbage-collected only when all operations that were in flight have ended (`dynamo::collect`).
 //!
-//! A [backup](super::backups) that is under way once the second step has ended may have read the new key before it. Then the hidden key
-//! stays, with a copy of the note, until that backup has ended: it finds what was taken in the old slot, whenever it reads that.
+//! A [backup](super::backups) that is running when the second step ends may have read the destination before that step. The
+//! hidden key and a copy of the note are then retained until the backup ends, so that it finds the value in the source slot
+//! whenever it reads that slot.
 //!
-//! Here is what each step does, at the leader of its slot. `across_slots/transfers.rs` asks for one after the other.
+//! This module implements each step, which executes on the leader of its slot. `across_slots/transfers.rs` requests the steps in
+//! order.
 
 use crate::catalogue::events::events;
 use crate::catalogue::table::Id;
@@ -36,22 +40,22 @@ use prost::Message;
 use std::fmt::Display;
 use std::sync::LazyLock;
 
-/// How old a note is when its node is taken for gone, in milliseconds.
+/// The age of a note, in milliseconds, after which its node is presumed to have failed.
 const PATIENCE_MS: u64 = 10_000;
-/// How long a mark is kept whose transfer has ended, if its node ended right before it was deleted.
+/// The time to live of a mark, in case its node crashes just before deleting it.
 const MARK_MS: u64 = 30 * 24 * 3_600_000;
-/// Among the numbers below this one is a hash tag of each slot.
+/// The decimal numbers below this one include a hash tag for every slot.
 const TAGS_OF_ALL_SLOTS: u32 = 109_758;
 
-/// From then on, its client may have given up and written the new key.
+/// Milliseconds after which a transfer is late: its client may have timed out and written the destination key itself.
 pub(super) const LATE_MS: u64 = 1000;
 
 const OVERTAKEN: CommandError =
     CommandError::Fixed("ERR the new key was written meanwhile; what was to get its name has the old one again");
 pub(super) const UNREADABLE: CommandError = CommandError::Fixed("ERR the transfer cannot be read");
 
-/// When it is time to [end](crate::AcrossSlots::end_transfer) a transfer of which this is the note, or to look whether it is still
-/// [kept](kept_for_backup); `None`: it is none.
+/// Returns when to [complete](crate::AcrossSlots::end_transfer) the transfer with this note, or to check whether it must still be
+/// [retained](kept_for_backup). Returns `None` if the object is not a note.
 #[must_use]
 pub fn transfer_is_due_from_ms(stored: &[u8], object: &Object) -> Option<u64> {
     let is_note = Hidden::Note.is(stored) || Hidden::Kept.is(stored);
@@ -59,41 +63,41 @@ pub fn transfer_is_due_from_ms(stored: &[u8], object: &Object) -> Option<u64> {
     Some(written.millis() + PATIENCE_MS)
 }
 
-/// Whether this key says that a transfer has arrived.
+/// Whether this key is a mark, which records that a transfer has reached its destination slot.
 #[must_use]
 pub fn is_transfer_mark(stored: &[u8]) -> bool {
     Hidden::Mark.is(stored)
 }
 
-/// If this is the note of a transfer that has ended, and is kept for backups: the highest number of these.
+/// If this key is the note of a completed transfer that is retained for backups, returns the highest number of those backups.
 #[must_use]
 pub fn kept_for_backup(stored: &[u8]) -> Option<u64> {
     kept(stored).map(|(backup, _)| backup)
 }
 
-/// The same, and the number of the transfer.
+/// Parses the key of a retained note into the highest backup number and the transfer's ID.
 pub(super) fn kept(stored: &[u8]) -> Option<(u64, u64)> {
     let (_, name) = stored.split_last().filter(|_| Hidden::Kept.is(stored))?;
     let (name, id) = name.split_last_chunk()?;
     Some((u64::from_be_bytes(*name.last_chunk()?), u64::from_be_bytes(*id)))
 }
 
-/// Whether this key holds what was taken from another.
+/// Whether this key holds a value that a transfer has taken from another key.
 pub(crate) fn is_content(stored: &[u8]) -> bool {
     Hidden::Content.is(stored)
 }
 
-/// Where something was taken from.
+/// The origin of a value that a transfer has taken.
 pub(crate) struct Origin {
-    /// The key, as it is stored.
+    /// The source key, in its stored form.
     pub(crate) source: Bytes,
     pub(crate) part: Part,
-    /// Of the transfer.
+    /// The transfer's ID.
     pub(crate) id: u64,
     pub(crate) begun_ms: u64,
 }
 
-/// What of a key was taken.
+/// Which part of the source was taken: the whole key, the first or last element of a list, or a set member.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Part {
     Key,
@@ -103,7 +107,8 @@ pub(crate) enum Part {
 }
 
 impl Origin {
-    /// What a note says, and the key that holds what was taken. `None`: this is no note, or one that is kept for earlier backups.
+    /// Parses a note. Returns the hidden key that holds the taken value, and its origin. Returns `None` if the object is not a
+    /// note, or is retained only for earlier backups.
     pub(crate) fn of(stored: &[u8], object: &Object, backup: Option<u64>) -> Option<(Bytes, Self)> {
         let is_kept = kept_for_backup(stored).zip(backup).is_some_and(|(newest, backup)| newest >= backup);
         let note = (is_kept || Hidden::Note.is(stored)).then(|| object.visible(0))??;
@@ -115,20 +120,20 @@ impl Origin {
             Id::Lmove | Id::Blmove if moved.arguments[3].eq_ignore_ascii_case(b"left") => Part::First,
             _ => Part::Last,
         };
-        // A copy: the note is a slice of all that came with it.
+        // Copy the key, because the note is a slice of a larger buffer.
         let (source, id, begun_ms) = (Bytes::copy_from_slice(&moved.source()), transfer.id, transfer.begun_ms);
         Some((transfer.stored(&source, Hidden::Content), Self { source, part, id, begun_ms }))
     }
 }
 
-/// What is kept where no client comes.
+/// The kinds of a transfer's internal keys, which are invisible to clients.
 #[derive(Clone, Copy)]
 #[repr(u8)]
 pub(super) enum Hidden {
     Note = b'n',
     Content = b'c',
     Mark = b'm',
-    /// The note once the transfer has ended, under a name that begins with the number of a backup.
+    /// The note of a completed transfer, retained under a name that starts with a backup number.
     Kept = b'k',
 }
 
@@ -138,7 +143,7 @@ impl Hidden {
     }
 }
 
-/// What a command moves, and where.
+/// A transfer's parsed command, with its source and destination.
 pub(super) struct Moved<'a> {
     pub(super) command: Id,
     arguments: &'a [Bytes],
@@ -147,7 +152,7 @@ pub(super) struct Moved<'a> {
 }
 
 impl Transfer {
-    /// The transfer that a program is; `None`: it does something else, or all of it in one slot.
+    /// Returns the transfer for a program that is a single command that moves a value between slots, and otherwise `None`.
     pub(super) fn of(program: &Program, id: u64) -> Option<Self> {
         let [command] = &program.commands[..] else { return None };
         let transfer = Self { id, command: Some(command.clone()), ..Self::default() };
@@ -170,22 +175,22 @@ impl Transfer {
         Ok(Moved { command: spec.id, arguments, from: (database, &arguments[1]), to })
     }
 
-    /// A hidden key in the slot of another, as a store of [`Database::OF_TRANSFERS`] names it.
+    /// Returns the name of a hidden key in the same slot as `beside`, relative to [`Database::OF_TRANSFERS`].
     fn hidden(&self, beside: &[u8], what: Hidden) -> Bytes {
         in_slot(slot(beside), &[&self.id.to_be_bytes()[..], &[what as u8]].concat())
     }
 
-    /// The same as it is stored.
+    /// Returns the stored form of a hidden key in the same slot as `beside`.
     pub(super) fn stored(&self, beside: &[u8], what: Hidden) -> Bytes {
         Database::OF_TRANSFERS.stored(&self.hidden(beside, what))
     }
 
-    /// Keys of the steps in the slot from which something is taken.
+    /// Returns the keys that the steps in the source slot access.
     pub(super) fn keys_taken_from(&self, source: &Bytes) -> Vec<Bytes> {
         vec![self.stored(source, Hidden::Note), self.stored(source, Hidden::Content), source.clone()]
     }
 
-    /// Whether its step writes to the slot of a key.
+    /// Whether the current step writes to the slot of this key.
     pub(in crate::transaction) fn writes_to(&self, key: &[u8]) -> bool {
         let place = self.moved().map(|moved| match self.step() {
             Step::Put => slot(&moved.target()),
@@ -196,7 +201,7 @@ impl Transfer {
 }
 
 impl Moved<'_> {
-    /// Whether it replaces what the new key holds.
+    /// Whether the command moves a whole key, and so replaces the destination's value.
     fn takes_a_name(&self) -> bool {
         matches!(self.command, Id::Rename | Id::Renamenx | Id::Move)
     }
@@ -209,7 +214,7 @@ impl Moved<'_> {
         self.to.0.stored(self.to.1)
     }
 
-    /// Does what the command does, between these keys.
+    /// Executes the command with these keys as its source and destination.
     async fn carry(&self, from: (&Store<'_>, &Bytes), to: (&Store<'_>, &Bytes)) -> Result<Reply, CommandError> {
         match self.command {
             Id::Rename => several_keys::rename(from, to).await,
@@ -221,7 +226,7 @@ impl Moved<'_> {
         }
     }
 
-    /// Undoes it: an element goes back to the end from which it was taken.
+    /// Reverses the command. A list element returns to the end from which it was taken.
     async fn carry_back(
         &self,
         from: (&Store<'_>, &Bytes),
@@ -237,14 +242,14 @@ impl Moved<'_> {
     }
 }
 
-/// Carries out a step over the keys that were read.
+/// Executes one step of a transfer against the transaction's snapshot.
 pub(in crate::transaction) fn run(store: &SnapshotStore, transfer: &Transfer) -> Result<Reply, CommandError> {
     let moved = transfer.moved()?;
     let (source, target) = (Store::of(store, moved.from.0), Store::of(store, moved.to.0));
     let (source, target) = ((&source, moved.from.1), (&target, moved.to.1));
     let hidden = Store::of(store, Database::OF_TRANSFERS);
     let [note, content] = [Hidden::Note, Hidden::Content].map(|what| transfer.hidden(&moved.source(), what));
-    // What has been flushed since it was taken was there already.
+    // If the database was flushed after the Take step, the value counts as having arrived before the flush, and is dropped.
     let is_flushed_at = |key: Bytes| {
         let taken = block_on(hidden.read(&content))?.object().max_timestamp();
         Ok::<_, CommandError>(taken.is_some_and(|taken| store.is_flushed(&key, taken)))
@@ -311,7 +316,7 @@ pub(in crate::transaction) fn run(store: &SnapshotStore, transfer: &Transfer) ->
     }
 }
 
-/// Takes note of what a step has done to the key of the client in its slot.
+/// Records the keyspace events of a step for the client's key in that slot.
 fn note_events(store: &SnapshotStore, transfer: &Transfer) -> Result<(), CommandError> {
     let Moved { arguments, from: (database, _), .. } = transfer.moved()?;
     let spec = found(arguments)?;
@@ -319,14 +324,14 @@ fn note_events(store: &SnapshotStore, transfer: &Transfer) -> Result<(), Command
     Ok(())
 }
 
-/// Whether a reply says that something was moved.
+/// Whether a reply indicates that a value was moved.
 pub(super) fn did_something(reply: &Bytes) -> bool {
     !reply.starts_with(b"-") && reply != ":0\r\n" && !Reply::Encoded(reply.clone()).is_null()
 }
 
-/// A new name in the slot of a key, for what cannot go back to it.
+/// Returns a fallback key in the same slot as `stored`, for a value that cannot be returned to its source.
 pub(crate) fn name_beside(stored: &[u8], id: u64) -> Bytes {
-    /// For each slot, the lowest number that is its hash tag.
+    /// For each slot, the lowest number whose decimal form is a hash tag for it.
     static TAGS: LazyLock<Vec<u32>> = LazyLock::new(|| {
         let mut tags = vec![0; SLOTS.into()];
         (0..TAGS_OF_ALL_SLOTS).rev().for_each(|tag| tags[usize::from(slot(tag.to_string().as_bytes()))] = tag);
@@ -335,7 +340,7 @@ pub(crate) fn name_beside(stored: &[u8], id: u64) -> Bytes {
     Bytes::from(format!("annulus-moved:{{{}}}:{id:x}", TAGS[usize::from(slot(stored))]))
 }
 
-/// The error of a command of which others may see the end.
+/// Returns the error for a command with an unknown outcome, which another node may still complete.
 pub(super) fn uncertain(why: impl Display) -> CommandError {
     RequestError::Uncertain(format!("{why}; the command may have taken place, or does so within seconds")).into()
 }
@@ -351,11 +356,11 @@ mod tests {
     use dynamo::ring::LEVEL_NOTES;
     use std::sync::Arc;
 
-    /// What all keys hold, of both slots.
+    /// The objects of all keys in both slots.
     #[derive(Default)]
     struct Keys(ByKey, Flushed);
 
-    /// Until when their database was flushed.
+    /// The timestamp up to which the database was flushed.
     type Flushed = Hlc;
 
     impl Objects for Keys {
@@ -412,9 +417,9 @@ mod tests {
         Command { arguments, database: 0 }
     }
 
-    /// A node that was slow may still put something there that others have put there long ago, and that was taken since.
+    /// A slow node may repeat the Put step long after another node completed it and a client popped the element.
     #[test]
-    fn nothing_arrives_twice() {
+    fn repeated_put_step_does_not_duplicate_the_element() {
         let mut keys = Keys::default();
         keys.command("RPUSH a 1 2");
         let program = Program { commands: vec![command("LMOVE a b LEFT LEFT")], ..Program::default() };
@@ -432,9 +437,9 @@ mod tests {
         assert_eq!(keys.command("LLEN a"), ":1\r\n");
     }
 
-    /// A client that was told nothing for long has written the new key itself.
+    /// A client that received no reply for a long time has written the destination key itself.
     #[test]
-    fn a_late_name_does_not_undo_a_later_write() {
+    fn late_rename_does_not_overwrite_a_newer_write() {
         let mut keys = Keys::default();
         keys.command("SET a old");
         let program = Program { commands: vec![command("RENAME a b")], ..Program::default() };
@@ -451,9 +456,9 @@ mod tests {
         );
     }
 
-    /// Whoever goes on with an old note does so long after the flush.
+    /// A node may resume a transfer from an old note long after the flush.
     #[test]
-    fn what_was_flushed_on_its_way_is_gone() {
+    fn value_flushed_during_a_transfer_does_not_reappear() {
         for line in ["RENAME a b", "LMOVE a b LEFT LEFT"] {
             let taken = || {
                 let mut keys = Keys::default();
@@ -478,12 +483,12 @@ mod tests {
     }
 
     #[test]
-    fn each_slot_has_a_name_beside() {
+    fn fallback_key_is_in_the_same_slot_for_every_slot() {
         assert!((0..SLOTS).all(|number| slot(&name_beside(&in_slot(number, b"key"), 7)) == number));
     }
 
     #[test]
-    fn only_what_moves_between_slots_is_a_transfer() {
+    fn only_single_moves_between_slots_are_transfers() {
         let is_transfer = |lines: &[&str]| {
             let commands = lines.iter().map(|line| command(line)).collect();
             Transfer::of(&Program { commands, ..Program::default() }, 1).is_some()

@@ -1,8 +1,8 @@
-//! The library `bit`: operations on 32 bits, as LuaBitOp has them.
+//! The Lua library `bit`: 32-bit operations, compatible with LuaBitOp.
 
 use mlua::{Lua, Table, Variadic};
 
-/// A number as 32 bits: what is beyond them is cut off.
+/// Converts a number to a 32-bit integer, discarding the higher bits.
 #[allow(clippy::cast_possible_truncation, reason = "that is what it is for")]
 fn bits(number: f64) -> i32 {
     number.rem_euclid(4_294_967_296.0) as u32 as i32

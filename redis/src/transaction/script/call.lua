@@ -1,6 +1,6 @@
--- Calls a function of a library, whose code follows as a function of its own. Nodes of earlier commits run this, too, as a script: they
--- know nothing of functions. It is written in one line, so that the code keeps the numbers of its lines. The function's name is the
--- last argument.
+-- Calls a function of a library, whose code is passed in as a Lua function. Nodes of earlier releases do not support functions, and run
+-- this as an ordinary script. It is joined into one line, so that the library's code keeps its line numbers. The last argument is the
+-- name of the function to call.
 local library = ...
 local keys, arguments, scripts = KEYS, ARGV, redis
 KEYS, ARGV = nil, nil

@@ -1,10 +1,10 @@
-//! The library `cjson`.
+//! The Lua library `cjson`.
 
 use mlua::{Lua, Table, Value, Variadic};
 
-/// Deepest table that is written.
+/// Maximum nesting depth of tables.
 const DEPTH_MAX: usize = 1000;
-/// An array may have so many holes for each of its items, if it is longer than the other.
+/// An array is rejected as too sparse if it is longer than `SPARSE_LENGTH` and than `SPARSE_RATIO` times its number of items.
 const SPARSE_RATIO: usize = 2;
 const SPARSE_LENGTH: usize = 10;
 
@@ -22,7 +22,7 @@ pub(super) fn library(lua: &Lua) -> mlua::Result<Table> {
         Reader { lua, text: &text.as_bytes(), at: 0 }.read()
     };
     library.set("decode", super::function(lua, decode)?)?;
-    // Settings that scripts set and that hold here anyway, or make no difference to them.
+    // These configuration functions do nothing: the values that scripts set either apply already or make no difference to them.
     for name in [
         "encode_sparse_array",
         "encode_max_depth",
@@ -38,7 +38,7 @@ pub(super) fn library(lua: &Lua) -> mlua::Result<Table> {
     Ok(library)
 }
 
-/// Reads a text as `cjson` does: strings are bytes, whatever they encode.
+/// A JSON parser that behaves like `cjson`: strings are raw bytes, in any encoding.
 struct Reader<'a> {
     lua: &'a Lua,
     text: &'a [u8],
@@ -54,14 +54,14 @@ impl Reader<'_> {
         }
     }
 
-    /// The next byte that is no space.
+    /// Skips whitespace, and returns the next byte without consuming it.
     fn peek(&mut self) -> Option<u8> {
         let spaces = self.text[self.at..].iter().take_while(|byte| b" \t\r\n".contains(byte)).count();
         self.at += spaces;
         self.text.get(self.at).copied()
     }
 
-    /// Goes on behind a byte, if it comes next.
+    /// Consumes `byte` if it is next, and returns whether it was.
     fn skip(&mut self, byte: u8) -> bool {
         let found = self.peek() == Some(byte);
         self.at += usize::from(found);
@@ -132,7 +132,7 @@ impl Reader<'_> {
         }
     }
 
-    /// A number, `true`, `false` or `null`.
+    /// Parses a number, `true`, `false` or `null`.
     fn word(&mut self) -> mlua::Result<Value> {
         let rest = &self.text[self.at..];
         let length = rest.iter().take_while(|byte| byte.is_ascii_alphanumeric() || b"+-.".contains(byte)).count();
@@ -141,7 +141,7 @@ impl Reader<'_> {
             "true" => Value::Boolean(true),
             "false" => Value::Boolean(false),
             "null" => Value::NULL,
-            // What Rust reads besides numbers, `cjson` reads too: infinities and what is no number.
+            // Rust also parses infinities and NaN, and so does `cjson`.
             _ => Value::Number(word.parse().map_err(|_| self.expected("value"))?),
         };
         self.at += length;
@@ -190,7 +190,7 @@ impl Reader<'_> {
         Ok(())
     }
 
-    /// The character of `\uXXXX`, or of two of them, with the length of the escape.
+    /// Decodes a `\uXXXX` escape or a surrogate pair. Returns the character and the length of the escape.
     fn character(&self) -> Option<(char, usize)> {
         let unit = |at: usize| {
             let escape = self.text.get(at..at + 6)?.strip_prefix(b"\\u")?;
@@ -264,7 +264,7 @@ fn write_table(table: &Table, text: &mut Vec<u8>, depth: usize) -> mlua::Result<
     Ok(())
 }
 
-/// Length of a table that has only numbers from one on as keys; `None`: it has others, or none at all.
+/// Returns the length of a table whose keys are all positive integers, or `None` if it has other keys or is empty.
 fn array_length(table: &Table) -> mlua::Result<Option<usize>> {
     let (mut length, mut items) = (0, 0);
     for pair in table.pairs::<Value, Value>() {
@@ -299,7 +299,7 @@ fn write_string(string: &[u8], text: &mut Vec<u8>) {
     text.push(b'"');
 }
 
-/// A number with 14 digits, as C writes it with `%.14g`.
+/// Formats a number with 14 significant digits, like C's `%.14g`.
 fn number_text(number: f64) -> String {
     const DIGITS: i32 = 14;
     if number == 0.0 {
@@ -325,7 +325,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_as_c_writes_them() {
+    fn numbers_are_formatted_as_in_c() {
         for (number, text) in [
             (1.0, "1"),
             (0.1, "0.1"),
@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn tables_there_and_back() {
+    fn tables_round_trip() {
         let lua = Lua::new();
         lua.globals().set("cjson", library(&lua).unwrap()).unwrap();
         let run = |script: &str| lua.load(script).eval::<String>().unwrap();
@@ -356,9 +356,9 @@ mod tests {
         assert_eq!(run("return tostring(pcall(cjson.decode, '{'))"), "false");
     }
 
-    /// Tests are not optimised, and take several times the stack for what nests.
+    /// Runs on a larger stack, because unoptimized builds need several times as much for nested input.
     #[test]
-    fn texts_are_read_as_cjson_reads_them() {
+    fn decoding_matches_cjson() {
         let thread = std::thread::Builder::new().stack_size(16 << 20);
         thread.spawn(read_texts).unwrap().join().unwrap();
     }

@@ -1,5 +1,5 @@
--- Finds out what a library registers. It runs as a script: its argument is the code, its result the functions, each as
--- { name, description or false, flag, … }, or an error as Redis words it. While it is loaded, a library can do nothing else.
+-- Discovers the functions that a library registers. It runs as a script whose argument is the library's code, and returns each function as
+-- { name, description or false, flag, … }, or an error in Redis's wording. While it loads, a library can only register functions and log.
 local error, loadstring, pairs, pcall = error, loadstring, pairs, pcall
 local select, setfenv, setmetatable, tostring, type, unpack = select, setfenv, setmetatable, tostring, type, unpack
 
@@ -17,7 +17,7 @@ local function is_text(value)
   return type(value) == "string" or type(value) == "number"
 end
 
--- The flags that are set, each once.
+-- Validates the given flags, and returns them without duplicates.
 local function flags_of(given)
   local set, flags = {}, {}
   for _, flag in pairs(FLAGS) do set[flag] = false end
@@ -63,7 +63,7 @@ local function of_two(name, callback)
   return name, false, {}
 end
 
--- A table that has these fields for good, and no other.
+-- Returns a read-only table with exactly these fields.
 local function closed(fields)
   local function find(_, name)
     if fields[name] == nil then
@@ -100,7 +100,7 @@ return function()
   local library, why = loadstring(ARGV[1], "@user_function")
   if not library then return { err = "ERR Error compiling function: " .. why } end
   local redis = closed(api)
-  -- Valkey's name for it.
+  -- `server` is Valkey's alias for `redis`.
   setfenv(library, closed({ redis = redis, server = redis }))
   local done, err = pcall(library)
   if not done then

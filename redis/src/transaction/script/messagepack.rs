@@ -1,9 +1,9 @@
-//! The library `cmsgpack`.
+//! The Lua library `cmsgpack`.
 
 use bytes::Buf;
 use mlua::{Lua, LuaString, MultiValue, Table, Value, Variadic};
 
-/// Deepest table that is written; what is deeper becomes nil.
+/// Maximum nesting depth for encoding. Deeper tables are encoded as nil.
 const DEPTH_MAX: usize = 16;
 
 pub(super) fn library(lua: &Lua) -> mlua::Result<Table> {
@@ -31,7 +31,7 @@ pub(super) fn library(lua: &Lua) -> mlua::Result<Table> {
     Ok(library)
 }
 
-/// So many values from a place on, and where they end.
+/// Decodes up to `count` values starting at offset `from`. Returns the end offset and the values.
 fn unpacked(lua: &Lua, text: &[u8], count: usize, from: usize) -> mlua::Result<(usize, MultiValue)> {
     let mut rest =
         text.get(from..).ok_or_else(|| mlua::Error::runtime("Start offset greater than input length."))?;
@@ -70,7 +70,7 @@ fn write(value: &Value, packed: &mut Vec<u8>, depth: usize) -> mlua::Result<()> 
 }
 
 fn write_table(table: &Table, packed: &mut Vec<u8>, depth: usize) -> mlua::Result<()> {
-    // Never held all at once: a table may have more of them than Lua's stack has room for.
+    // Iterate instead of collecting: a table may have more pairs than fit on Lua's stack.
     let pairs = || table.pairs::<Value, Value>();
     let (count, length) = (pairs().count(), table.raw_len());
     if length == count {
@@ -85,7 +85,7 @@ fn write_table(table: &Table, packed: &mut Vec<u8>, depth: usize) -> mlua::Resul
     })
 }
 
-/// A length: within the first byte, or in one, two or four bytes behind another.
+/// Writes a header with a length, either within the type byte or in the following one, two or four bytes.
 #[allow(clippy::cast_possible_truncation, reason = "each length is below what its bytes hold")]
 fn head(length: usize, packed: &mut Vec<u8>, (short, end): (u8, usize), [one, two, four]: [Option<u8>; 3]) {
     match (length, one, two, four) {
@@ -193,7 +193,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_there_and_back() {
+    fn values_round_trip() {
         let lua = Lua::new();
         lua.globals().set("cmsgpack", library(&lua).unwrap()).unwrap();
         let holds = |script: &str| assert!(lua.load(script).eval::<bool>().unwrap(), "{script}");

@@ -1,7 +1,7 @@
-//! EVAL: a Lua script, run over the keys of a transaction.
+//! EVAL: runs a Lua script against the keys of a transaction.
 //!
-//! Each thread keeps an interpreter with what scripts can reach (`sandbox.lua`) and the scripts that it has compiled. A
-//! script cannot change what others see, takes no longer than [`TIME_MAX`] and no more memory than [`BYTES_MAX`].
+//! Each thread has an interpreter with the sandbox (`sandbox.lua`) and a cache of compiled scripts. A script cannot change the
+//! environment of other scripts, and is limited to [`TIME_MAX`] of time and [`BYTES_MAX`] of memory.
 
 mod bits;
 mod json;
@@ -30,48 +30,50 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Longest that a script runs.
+/// Maximum running time of a script.
 pub(super) const TIME_MAX: Duration = Duration::from_secs(1);
-/// The error of a script that exceeds it.
+/// The error for a script that exceeds the time limit.
 pub(crate) const STOPPED: &str =
     "ERR the script was stopped: it ran for longer than a second; nothing was written";
-/// Most memory that an interpreter takes, in bytes.
+/// Maximum memory of an interpreter, in bytes.
 const BYTES_MAX: usize = 64 << 20;
-/// Most bytes that one call of a library makes, and that a script sends as messages.
+/// Maximum size in bytes of the result of one library call, and of all messages that a script publishes.
 const MADE_BYTES_MAX: usize = 16 << 20;
-/// How long a script continues after the first key that was not read, to find out what else it needs.
+/// How long a script continues speculatively after accessing a key that is not in the snapshot, to discover which other keys it
+/// needs.
 const GUESSING_MAX: Duration = Duration::from_millis(50);
-/// Garbage is collected before a script begins when there is more than this, in bytes.
+/// If the interpreter uses more than this many bytes, garbage is collected before the next script starts.
 const BYTES_KEPT_MAX: usize = 8 << 20;
-/// Most scripts that a thread keeps compiled.
+/// Maximum number of compiled scripts that a thread caches.
 const SCRIPTS_MAX: usize = 500;
-/// What a script may say of itself in its first line.
+/// The flags that a script may declare in its shebang line.
 const FLAGS: [&str; 6] = ["", "no-writes", "allow-oom", "allow-stale", "no-cluster", "allow-cross-slot-keys"];
-/// What errors call a script.
+/// The chunk name of scripts, which appears in error messages.
 const SOURCE: &str = "@user_script";
-/// How deep the line that raised an error is looked for.
+/// Maximum number of stack frames to search for the line that raised an error.
 const LEVELS_MAX: usize = 32;
-/// How often a script is looked at, in instructions. Each may be a call that goes through megabytes.
+/// Number of instructions between checks of the time limit. It is small, because one instruction may be a call that processes
+/// megabytes.
 const INSTRUCTIONS: u32 = 100;
 
-/// The SHA-1 of a script, by which EVALSHA names it: 40 hexadecimal digits.
+/// Returns the SHA-1 by which EVALSHA identifies a script, as 40 hexadecimal digits.
 pub(crate) fn sha_of(script: &[u8]) -> String {
     sha1_smol::Sha1::from(script).digest().to_string()
 }
 
-/// What a script works with while it runs.
+/// The state of a running script.
 struct Running {
     store: SnapshotStore,
     scope: Scope,
     read_only: bool,
-    /// User that has sent it; `None`: one with all rights.
+    /// The user who sent the script, or `None` if it is unrestricted.
     user: Option<Arc<User>>,
     since: Instant,
-    /// When it first used a key that was not read.
+    /// When the script first accessed a key that is not in the snapshot.
     guessing_since: Option<Instant>,
-    /// Bytes of the messages that it has sent.
+    /// Total size in bytes of the messages that the script has published.
     published_bytes: usize,
-    /// Why it was ended; it cannot go on even if it catches errors.
+    /// Why the script was stopped. It cannot continue, even if it catches the error.
     stopped: Option<&'static str>,
 }
 
@@ -98,7 +100,7 @@ thread_local! {
 struct Interpreter {
     lua: Lua,
     run: Function,
-    /// The script that finds out what a library registers.
+    /// The script that discovers which functions a library registers.
     library: Function,
     scripts: HashMap<String, Function>,
 }
@@ -117,7 +119,7 @@ pub(crate) fn eval(
     let running = Running { read_only, user, ..Running::new(store.clone(), scope) };
     let (outcome, reusable) =
         interpreted(|interpreter| interpreter.run(running, &text, &arguments[3..keys], &arguments[keys..]));
-    // What a script has written before an error of its own stays written, as in Redis. One that has met a limit writes nothing.
+    // As in Redis, a script's own error does not roll back its earlier writes. A script that exceeds a limit writes nothing.
     match &outcome {
         Err(error) if !reusable || matches!(error, CommandError::ReplyTooLarge { .. }) => {
             store.refuse(error.to_string());
@@ -130,7 +132,7 @@ pub(crate) fn eval(
 /// A reply, and whether the interpreter can run another script.
 type Ended = (Result<Reply, CommandError>, bool);
 
-/// Has the interpreter of this thread run something.
+/// Calls `run` with this thread's interpreter, which is created on demand.
 fn interpreted(run: impl FnOnce(&mut Interpreter) -> Ended) -> Ended {
     INTERPRETER.with_borrow_mut(|kept| {
         let mut interpreter = match kept.take().map_or_else(Interpreter::new, Ok) {
@@ -145,15 +147,16 @@ fn interpreted(run: impl FnOnce(&mut Interpreter) -> Ended) -> Ended {
     })
 }
 
-/// Runs the code of a library, without its first line. Returns the functions that it registers, each as an array of its name, its
-/// description and its flags, or an error as a reply.
+/// Runs the code of a library, given without its first line. Returns an error reply, or the functions that it registers, each as
+/// an array of name, description and flags.
 pub(crate) fn registered(code: &Bytes) -> Result<Reply, CommandError> {
     let running = Running::new(SnapshotStore::of(HashMap::new(), 0), Scope::default());
     let arguments = std::slice::from_ref(code);
     interpreted(|interpreter| interpreter.call(running, interpreter.library.clone(), ("", 0), &[], arguments)).0
 }
 
-/// The script that calls a function of a library, from the library's code without its first line. What it calls is its last argument.
+/// Builds the script that calls a library's functions, from the library's code without its first line. The script's last argument
+/// is the name of the function to call.
 pub(crate) fn calling(code: &[u8]) -> Bytes {
     let lines = include_str!("call.lua").lines().map(str::trim).filter(|line| !line.starts_with("--"));
     let call = lines.collect::<Vec<_>>().join(" ");
@@ -162,13 +165,13 @@ pub(crate) fn calling(code: &[u8]) -> Bytes {
         .into()
 }
 
-/// Whether a script can be compiled.
+/// Checks that a script compiles.
 pub(crate) fn check(text: &Bytes) -> Result<(), CommandError> {
     let (text, _) = without_shebang(text)?;
     interpreted(|interpreter| (interpreter.compiled(&sha_of(&text), &text).map(|_| Reply::OK), true)).0.map(drop)
 }
 
-/// Where the keys of an EVAL end and its other arguments begin.
+/// Returns the index at which the keys of an EVAL end and its other arguments begin.
 pub(crate) fn keys_end(arguments: &[Bytes]) -> Result<usize, CommandError> {
     let count = integer(&arguments[2]).ok_or(CommandError::NotInteger)?;
     let count = usize::try_from(count).map_err(|_| CommandError::Fixed("ERR Number of keys can't be negative"))?;
@@ -176,7 +179,8 @@ pub(crate) fn keys_end(arguments: &[Bytes]) -> Result<usize, CommandError> {
     end.ok_or(CommandError::Fixed("ERR Number of keys can't be greater than number of args"))
 }
 
-/// The script without its first line `#!lua flags=…`, which stays as an empty one, and the flags.
+/// Splits off the shebang line `#!lua flags=…`. Returns the script, with an empty first line to preserve line numbers, and the
+/// flags.
 fn without_shebang(script: &Bytes) -> Result<(Bytes, String), CommandError> {
     if !script.starts_with(b"#!") {
         return Ok((script.clone(), String::new()));
@@ -239,7 +243,7 @@ impl Interpreter {
         keys: &[Bytes],
         arguments: &[Bytes],
     ) -> Ended {
-        // Whatever the client speaks, a script is answered in RESP2 until it chooses another.
+        // Regardless of the client's protocol, a script receives RESP2 replies until it calls `redis.setresp`.
         running.scope.protocol = Protocol::default();
         self.lua.set_app_data(running);
         let list = |values: &[Bytes]| -> mlua::Result<Table> {
@@ -260,14 +264,14 @@ impl Interpreter {
                 let has_room = !text.contains("not enough memory");
                 (Err(CommandError::Text(text)), has_room)
             }
-            // An error that no script can cause.
+            // Scripts cannot cause this kind of error.
             Err(error) => {
                 (Err(CommandError::Text(format!("ERR the script failed: {}", first_line(&error)))), false)
             }
         }
     }
 
-    /// Collects garbage if there is much, and the compiled scripts, too, if it is them.
+    /// Collects garbage if memory use is high, and also drops the compiled scripts if that is not enough.
     fn make_room(&mut self) {
         for _ in 0..2 {
             if self.lua.used_memory() <= BYTES_KEPT_MAX {
@@ -305,7 +309,8 @@ fn first_line(error: &mlua::Error) -> String {
     text.lines().next().unwrap_or_default().to_owned()
 }
 
-/// Ends a script that has run too long. From then on it is stopped at each instruction, so it cannot go on in a `pcall`.
+/// Stops a script that has run too long. The hook then fires on every instruction, so that the script cannot continue inside a
+/// `pcall`.
 fn look_at(lua: &Lua) -> mlua::Result<VmState> {
     let Some(mut running) = lua.app_data_mut::<Running>() else { return Ok(VmState::Continue) };
     let may_continue = match running.store.missing_keys() {
@@ -322,7 +327,7 @@ fn look_at(lua: &Lua) -> mlua::Result<VmState> {
     Err(mlua::Error::runtime("stopped"))
 }
 
-/// A function for scripts, which ends them when they have run too long.
+/// Creates a Lua function that checks the time limit before it calls `work`.
 fn function<A: FromLuaMulti, R: IntoLuaMulti>(
     lua: &Lua,
     work: impl Fn(&Lua, A) -> mlua::Result<R> + MaybeSend + 'static,
@@ -333,12 +338,12 @@ fn function<A: FromLuaMulti, R: IntoLuaMulti>(
     })
 }
 
-/// Bytes of a value that is a string; 0 of any other.
+/// Returns the length of a string in bytes, or 0 for any other value.
 fn string_bytes(value: &Value) -> usize {
     if let Value::String(text) = value { text.as_bytes().len() } else { 0 }
 }
 
-/// An error if a library is about to make so many bytes, and they are too many.
+/// Fails if a library call's result of this size would exceed the limit.
 fn check_made(bytes: usize) -> mlua::Result<()> {
     if bytes <= MADE_BYTES_MAX {
         return Ok(());
@@ -346,7 +351,7 @@ fn check_made(bytes: usize) -> mlua::Result<()> {
     Err(mlua::Error::runtime(format!("the result would have more than {MADE_BYTES_MAX} bytes")))
 }
 
-/// What scripts reach through the table `redis`, as far as it is not written in Lua.
+/// Creates the native functions that back the Lua table `redis`.
 fn native(lua: &Lua) -> mlua::Result<Table> {
     let native = lua.create_table()?;
     native.set("version", REDIS_VERSION)?;
@@ -377,12 +382,12 @@ fn repeated(lua: &Lua, (text, times): (LuaString, f64)) -> mlua::Result<LuaStrin
     lua.create_string(text.repeat(if text.is_empty() { 0 } else { times }))
 }
 
-/// How many lines a script has.
+/// Returns the number of lines in a script.
 fn lines(text: &[u8]) -> usize {
     1 + text.trim_ascii_end().iter().filter(|&&byte| byte == b'\n').count()
 }
 
-/// The innermost line of the script that is being carried out.
+/// Returns the current line of the innermost stack frame that belongs to the script.
 fn current_line(lua: &Lua) -> Option<usize> {
     (0..LEVELS_MAX).find_map(|level| {
         let line = |frame: &mlua::debug::Debug<'_>| {
@@ -393,7 +398,7 @@ fn current_line(lua: &Lua) -> Option<usize> {
     })
 }
 
-/// What scripts have said in the last minute.
+/// Limits how many warnings scripts can log each minute.
 static LINES: crate::clients::audit::Lines = crate::clients::audit::Lines::new();
 
 fn log(_: &Lua, (level, text): (i64, MultiValue)) -> mlua::Result<()> {
@@ -407,7 +412,7 @@ fn log(_: &Lua, (level, text): (i64, MultiValue)) -> mlua::Result<()> {
     Ok(())
 }
 
-/// Returns whether there is such a version.
+/// Implements `redis.setresp`. Returns whether the version is valid.
 fn set_protocol(lua: &Lua, version: f64) -> mlua::Result<bool> {
     #[allow(clippy::cast_possible_truncation, reason = "as in Redis, what is behind the point is cut off")]
     let protocol = match version as i64 {
@@ -421,7 +426,7 @@ fn set_protocol(lua: &Lua, version: f64) -> mlua::Result<bool> {
     Ok(true)
 }
 
-/// Carries out a command for a script. Returns the reply, and whether it is an error.
+/// Executes a command for a script. Returns the reply, and whether it is an error.
 fn call(lua: &Lua, (count, arguments): (usize, Table)) -> mlua::Result<(Value, bool)> {
     let Some(mut running) = lua.app_data_mut::<Running>() else {
         return Err(mlua::Error::runtime("no script runs"));
@@ -433,7 +438,8 @@ fn call(lua: &Lua, (count, arguments): (usize, Table)) -> mlua::Result<(Value, b
     Ok((values::from_reply(lua, reply, protocol)?, failed))
 }
 
-/// Whether the user that has sent the script may carry out a command. The second is why that cannot be told.
+/// Implements `redis.acl_check_cmd`. Returns whether the script's user may execute the command, and an error message if the
+/// command is invalid.
 fn permits(lua: &Lua, (count, arguments): (usize, Table)) -> mlua::Result<(bool, Option<String>)> {
     let arguments = match values::to_arguments(count, &arguments)? {
         Ok(arguments) => arguments,
@@ -490,7 +496,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_script_that_has_run_long_still_finds_several_missing_keys() {
+    fn slow_script_still_discovers_several_missing_keys() {
         let script = calling(
             b"\nredis.register_function('two', function() redis.call('GET', '{a}1') redis.call('GET', '{a}2') end)",
         );
@@ -502,9 +508,9 @@ mod tests {
         assert_eq!(store.missing_keys(), 2);
     }
 
-    /// What calls a function is carried out by whichever node leads the slot of its keys, with its own sandbox.
+    /// The script that calls a function is executed by whichever node leads the slot of its keys, in that node's sandbox.
     #[test]
-    fn functions_run_on_nodes_of_earlier_commits() {
+    fn functions_run_in_the_sandbox_of_earlier_releases() {
         let earlier = include_str!("../../../../tests/released/f66ac0f/sandbox.lua");
         let library = b"\nlocal function register(name, callback)\n\
                         redis.register_function{function_name = name, callback = callback} end\n\

@@ -1,4 +1,4 @@
-//! The library `struct`: numbers and strings as bytes in a row.
+//! The Lua library `struct`, which packs numbers and strings into binary strings.
 
 use mlua::{Lua, LuaString, MultiValue, Table, Value};
 
@@ -11,14 +11,14 @@ enum Field {
     },
     Float,
     Double,
-    /// Ends with a zero byte.
+    /// A zero-terminated string.
     Text,
-    /// Of this length; 0: of the length that was read last, or of the whole string.
+    /// A fixed-length string. Length 0 means the previously read number when unpacking, and the whole string when packing.
     Characters(usize),
     Padding,
 }
 
-/// A format: its fields, each with the order of its bytes.
+/// Parses a format into its fields, each with whether it is big-endian.
 fn fields(format: &[u8]) -> mlua::Result<Vec<(Field, bool)>> {
     super::check_made(format.len().saturating_mul(size_of::<(Field, bool)>()))?;
     let (mut fields, mut big_endian, mut rest) = (Vec::new(), false, format);
@@ -149,7 +149,7 @@ fn unpack(lua: &Lua, format: &LuaString, text: &[u8], from: usize) -> mlua::Resu
                 .iter()
                 .position(|&byte| byte == 0)
                 .ok_or_else(|| mlua::Error::runtime("unfinished string in data"))?,
-            // The number read before says how long it is, and is taken back.
+            // The previous value is the length, and is removed from the results.
             Field::Characters(0) => match values.pop() {
                 Some(Value::Number(length)) if length >= 0.0 => {
                     #[allow(
@@ -201,7 +201,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_there_and_back() {
+    fn values_round_trip() {
         let lua = Lua::new();
         lua.globals().set("struct", library(&lua).unwrap()).unwrap();
         let holds = |script: &str| assert!(lua.load(script).eval::<bool>().unwrap(), "{script}");

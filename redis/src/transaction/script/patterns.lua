@@ -1,9 +1,9 @@
--- Functions of strings that take patterns, in the place of Lua's own. What a match is, `patterns.rs` says.
+-- Replaces Lua's string functions that take patterns. The matching itself is implemented in `patterns.rs`.
 local native = ...
 
 local concat, error, string, sub, tostring, type = table.concat, error, string, string.sub, tostring, type
 
--- A wrong pattern is an error of the line that calls the function.
+-- Reports an invalid pattern as an error on the line that called the function.
 local function checked(right, ...)
   if not right then error((...), 3) end
   return ...
@@ -27,7 +27,7 @@ function string.gmatch(subject, pattern)
   return function() return step(checked(native.search(subject, pattern, from, false))) end
 end
 
--- What stands for a match, with its captures.
+-- Returns the replacement for a match with these captures.
 local function replacement_of(kind, replacement, whole, ...)
   if kind == "string" then return checked(native.expand(replacement, whole, ...)) end
   local value

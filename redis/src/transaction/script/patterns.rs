@@ -1,19 +1,19 @@
-//! Patterns of Lua 5.1. Lua's own functions cannot be stopped while they look for a match: a short pattern can take them years,
-//! and another overflows the stack, which ends the process. Here both are errors of the script.
+//! An implementation of Lua 5.1 patterns. Lua's own functions cannot be interrupted while matching: a short pattern can take
+//! years, and some overflow the stack, which crashes the process. Here, both cases are script errors.
 
 use mlua::{Lua, LuaString, MultiValue, Value};
 use std::ops::Range;
 
-/// Most captures of a pattern, as in Lua.
+/// Maximum number of captures in a pattern, as in Lua.
 const CAPTURES_MAX: usize = 32;
-/// How deep parts of a pattern are tried within others, as in later versions of Lua.
+/// Maximum recursion depth of matching, as in later versions of Lua.
 const DEPTH_MAX: usize = 200;
-/// After so many steps it is looked whether the script has run too long.
+/// Number of matching steps between checks of the script's time limit.
 const STEPS: usize = 1 << 16;
 
-/// Why there is no answer.
+/// The reason why matching failed.
 enum Failure {
-    /// The pattern is none.
+    /// The pattern is invalid.
     Pattern(&'static str),
     /// The script was stopped.
     Stopped(mlua::Error),
@@ -31,11 +31,11 @@ impl From<mlua::Error> for Failure {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Capture {
-    /// It has begun here.
+    /// An unfinished capture, with its start offset.
     Open(usize),
-    /// From here to there.
+    /// A finished capture, with its start and end offsets.
     Closed(usize, usize),
-    /// This place itself.
+    /// A position capture, `()`, with its offset.
     Position(usize),
 }
 
@@ -48,7 +48,7 @@ struct Matcher<'a> {
     steps: usize,
 }
 
-/// Puts functions of this module in the place of Lua's.
+/// Replaces Lua's pattern functions with those of this module.
 pub(super) fn install(lua: &Lua) -> mlua::Result<()> {
     let native = lua.create_table()?;
     native.set("find", super::function(lua, find)?)?;
@@ -80,7 +80,8 @@ fn first_match(lua: &Lua, (subject, pattern, from, _): Asked) -> mlua::Result<Mu
     answered(lua, found, |(start, end)| matcher.values(start, end))
 }
 
-/// The next match from a place on, or only there: where it begins and ends, counted from 0, and its captures.
+/// Finds the next match at or after `from`, or only at `from` if `there` is set. Returns its zero-based start and end, and its
+/// captures.
 fn search(
     lua: &Lua,
     (subject, pattern, from, there): (LuaString, LuaString, usize, bool),
@@ -94,7 +95,7 @@ fn search(
     })
 }
 
-/// A replacement with `%0` to `%9` filled in.
+/// Expands `%0` to `%9` in a replacement string.
 fn expand(lua: &Lua, (text, whole, captures): (LuaString, LuaString, MultiValue)) -> mlua::Result<MultiValue> {
     let (text, mut expanded, mut at) = (text.as_bytes(), Vec::new(), 0);
     while let Some(&byte) = text.get(at) {
@@ -121,7 +122,7 @@ fn expand(lua: &Lua, (text, whole, captures): (LuaString, LuaString, MultiValue)
     answered(lua, Ok(Some(())), |()| Ok(vec![Value::String(lua.create_string(&expanded)?)]))
 }
 
-/// Whether the pattern was one, and what was found or why not.
+/// Converts a result for Lua: `true` and the values found, or `false` and the reason why the pattern is invalid.
 fn answered<T>(
     lua: &Lua,
     found: Answer<Option<T>>,
@@ -136,7 +137,7 @@ fn answered<T>(
     }
 }
 
-/// Where to begin, by an argument that counts from 1, or from the end.
+/// Converts Lua's `init` argument, which is one-based or counts from the end, to an offset.
 fn start_offset(from: Option<i64>, length: usize) -> usize {
     let from = from.unwrap_or(1);
     let from = if from < 0 { from + length as i64 + 1 } else { from };
@@ -145,12 +146,12 @@ fn start_offset(from: Option<i64>, length: usize) -> usize {
 
 impl<'a> Matcher<'a> {
     fn new(lua: &'a Lua, subject: &'a [u8], pattern: &'a [u8]) -> Self {
-        // As in Lua, a pattern ends at a zero; `%z` stands for one.
+        // As in Lua, a pattern ends at a zero byte. `%z` matches one.
         let pattern = pattern.split(|&byte| byte == 0).next().unwrap_or_default();
         Self { lua, subject, pattern, captures: Vec::new(), depth: 0, steps: 0 }
     }
 
-    /// Counts so much work, and ends it when the script has run too long.
+    /// Accounts for `steps` steps of work, and fails if the script has run too long.
     fn work(&mut self, steps: usize) -> Answer<()> {
         self.steps += steps;
         if self.steps >= STEPS {
@@ -160,7 +161,7 @@ impl<'a> Matcher<'a> {
         Ok(())
     }
 
-    /// A text as it is.
+    /// Finds a literal string.
     fn find_text(&mut self, text: &[u8], from: usize) -> Answer<Option<(usize, usize)>> {
         for start in from..=self.subject.len().saturating_sub(text.len()) {
             self.work(1 + text.len() / 64)?;
@@ -171,14 +172,14 @@ impl<'a> Matcher<'a> {
         Ok(None)
     }
 
-    /// The pattern, which may begin with `^`.
+    /// Finds the pattern, which may be anchored with `^`.
     fn find_from(&mut self, from: usize) -> Answer<Option<(usize, usize)>> {
         let anchored = self.pattern.strip_prefix(b"^");
         self.pattern = anchored.unwrap_or(self.pattern);
         self.search(from, anchored.is_some())
     }
 
-    /// Where the first match begins and ends.
+    /// Returns the start and end of the first match.
     fn search(&mut self, from: usize, there: bool) -> Answer<Option<(usize, usize)>> {
         for start in from..=self.subject.len() {
             self.captures.clear();
@@ -192,7 +193,7 @@ impl<'a> Matcher<'a> {
         Ok(None)
     }
 
-    /// The captures of a match; without any, all of it.
+    /// Returns the captures of a match, or the whole match if there are none.
     fn values(&self, start: usize, end: usize) -> Answer<Vec<Value>> {
         let text = |start, end| Ok(Value::String(self.lua.create_string(&self.subject[start..end])?));
         if self.captures.is_empty() {
@@ -206,7 +207,7 @@ impl<'a> Matcher<'a> {
         self.captures.iter().map(value).collect()
     }
 
-    /// Where the subject ends that the pattern matches, both from these places on.
+    /// Matches the pattern from offset `at` against the subject from offset `from`. Returns the end of the match.
     fn matches(&mut self, at: usize, from: usize) -> Answer<Option<usize>> {
         if self.depth >= DEPTH_MAX {
             return Err(Failure::Pattern("pattern too complex"));
@@ -270,7 +271,7 @@ impl<'a> Matcher<'a> {
         }
     }
 
-    /// As many as there are, and fewer as long as the rest does not match.
+    /// Matches a greedy repetition: takes as many characters as possible, and backtracks until the rest matches.
     fn most(&mut self, class: Range<usize>, from: usize) -> Answer<Option<usize>> {
         let mut end = from;
         while self.is_one(class.clone(), end) {
@@ -286,7 +287,7 @@ impl<'a> Matcher<'a> {
         Ok(None)
     }
 
-    /// None, and more as long as the rest does not match.
+    /// Matches a lazy repetition: takes as few characters as are needed for the rest to match.
     fn least(&mut self, class: Range<usize>, mut from: usize) -> Answer<Option<usize>> {
         loop {
             let found = self.matches(class.end + 1, from)?;
@@ -297,12 +298,12 @@ impl<'a> Matcher<'a> {
         }
     }
 
-    /// Whether there is a character of a class.
+    /// Whether the subject's character at `place` belongs to a class.
     fn is_one(&self, class: Range<usize>, place: usize) -> bool {
         self.subject.get(place).is_some_and(|&byte| is_in(byte, &self.pattern[class]))
     }
 
-    /// Begins a capture.
+    /// Starts a capture, and matches the rest of the pattern.
     fn capture(&mut self, capture: Capture, at: usize, from: usize) -> Answer<Option<usize>> {
         if self.captures.len() >= CAPTURES_MAX {
             return Err(Failure::Pattern("too many captures"));
@@ -315,7 +316,7 @@ impl<'a> Matcher<'a> {
         Ok(found)
     }
 
-    /// Ends the capture that was begun last.
+    /// Closes the innermost open capture, and matches the rest of the pattern.
     fn close(&mut self, at: usize, from: usize) -> Answer<Option<usize>> {
         let open = self.captures.iter().rposition(|capture| matches!(capture, Capture::Open(_)));
         let open = open.ok_or(Failure::Pattern("invalid pattern capture"))?;
@@ -328,7 +329,7 @@ impl<'a> Matcher<'a> {
         Ok(found)
     }
 
-    /// What was captured before, once more.
+    /// Matches a back-reference to an earlier capture.
     fn again(&mut self, digit: u8, from: usize) -> Answer<Option<usize>> {
         let captured =
             usize::from(digit).checked_sub(usize::from(b'1')).and_then(|index| self.captures.get(index));
@@ -343,7 +344,7 @@ impl<'a> Matcher<'a> {
         }
     }
 
-    /// Behind the closing character that belongs to the opening one here.
+    /// Matches `%b`. Returns the offset after the `close` character that balances the `open` character at `from`.
     fn balanced(&mut self, open: u8, close: u8, from: usize) -> Answer<Option<usize>> {
         if self.subject.get(from) != Some(&open) {
             return Ok(None);
@@ -364,7 +365,7 @@ impl<'a> Matcher<'a> {
         Ok(None)
     }
 
-    /// Where a class of characters ends that begins here.
+    /// Returns the end of the character class that starts at offset `at` of the pattern.
     fn class_end(&self, at: usize) -> Answer<usize> {
         let byte = |place: usize| self.pattern.get(place).copied();
         match byte(at) {
@@ -373,7 +374,7 @@ impl<'a> Matcher<'a> {
             Some(b'[') => {
                 let mut place = if byte(at + 1) == Some(b'^') { at + 2 } else { at + 1 };
                 loop {
-                    // The first may be a closing bracket.
+                    // The first character of a set may be a literal closing bracket.
                     let first = byte(place).ok_or(Failure::Pattern("malformed pattern (missing ']')"))?;
                     place += if first == b'%' && byte(place + 1).is_some() { 2 } else { 1 };
                     if byte(place) == Some(b']') {
@@ -386,7 +387,7 @@ impl<'a> Matcher<'a> {
     }
 }
 
-/// Whether a byte is of a class: `.`, `%a`, `[…]`, or itself.
+/// Whether a byte belongs to a class: `.`, `%a`, `[…]`, or a literal character.
 fn is_in(byte: u8, class: &[u8]) -> bool {
     match class {
         [b'.'] => true,
@@ -412,7 +413,7 @@ fn is_in_set(byte: u8, mut set: &[u8]) -> bool {
     }
 }
 
-/// Whether a byte is of the class that a letter stands for; a capital one for all others.
+/// Whether a byte belongs to the class that a letter denotes. An uppercase letter denotes the complement.
 fn is_of(byte: u8, letter: u8) -> bool {
     let holds = match letter.to_ascii_lowercase() {
         b'a' => byte.is_ascii_alphabetic(),
@@ -440,7 +441,7 @@ mod tests {
         Lua::new_with(StdLib::STRING | StdLib::TABLE, LuaOptions::new()).unwrap()
     }
 
-    /// All that functions with patterns say about these, as text.
+    /// Calls every pattern function with the given arguments, and returns the results as text.
     const ASK: &str = r##"
         local subject, pattern, replacement, from = ...
         local function told(right, ...)
@@ -466,7 +467,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(20_000))]
         #[test]
-        fn patterns_are_those_of_lua(
+        fn pattern_functions_match_those_of_lua(
             subject in "[ab(){} ]{0,10}",
             pattern in r"([ab.{}\[\])^$*+?%-]|%[abdfs1()]|\[[ab%^-]{1,3}\]|\([ab.]{0,2}[*+?-]?\)|%f\[a\]){0,7}",
             replacement in "[x%012]{0,3}",

@@ -1,5 +1,5 @@
--- What a script can reach, and how one is run. Everything here is shared by all scripts of a thread, so nothing that a
--- script gets hold of can be changed by it.
+-- The environment that scripts can access, and the function that runs a script. All scripts on a thread share everything here, so a
+-- script must not be able to modify anything that it can reach.
 local native, cjson, cmsgpack, bit, struct = ...
 
 local error, getmetatable, pairs, select, setmetatable = error, getmetatable, pairs, select, setmetatable
@@ -30,7 +30,7 @@ local redis = {
   debug = function() end,
 }
 
--- Arguments go as a table: a function that is not Lua's takes fewer than a script may unpack.
+-- Arguments are passed as a table, because a native function accepts fewer arguments than a script may unpack.
 function redis.call(...)
   local reply, failed = native.call(select("#", ...), { ... })
   if failed then error(reply, 0) end
@@ -65,7 +65,7 @@ function redis.setresp(...)
   if not native.setresp(tonumber((...)) or 0) then fail("RESP version must be 2 or 3.") end
 end
 
--- Scripts have no effect on replicas but what they write.
+-- Only validates its argument: a script's writes are always replicated, and nothing else is.
 function redis.set_repl(...)
   if select("#", ...) ~= 1 then fail("redis.set_repl() requires one argument.") end
   local flags = tonumber((...)) or redis.REPL_NONE
@@ -96,12 +96,12 @@ for _, name in pairs({
   "tostring", "type", "xpcall", "_VERSION",
 }) do base[name] = _G[name] end
 
--- What an error of Lua or of a library says.
+-- Returns the message of an error raised by Lua or a library.
 local function text_of(err)
   return (tostring(err):gsub("^runtime error: ", ""):gsub("\n.*", ""))
 end
 
--- Errors of commands are tables since Redis 7. Scripts that catch them get the text, as before.
+-- Since Redis 7, command errors are tables. Scripts that catch them receive the message, as in earlier versions.
 local function caught(done, ...)
   if done then return true, ... end
   local err = ...
@@ -112,19 +112,19 @@ function base.pcall(...)
   return caught(pcall(...))
 end
 string.dump, string.rep = nil, native.repeated
--- Lua's own comparison cannot be stopped, and strings may be long.
+-- Lua's built-in comparison cannot be interrupted, and strings may be long.
 function table.sort(list, less)
   return sort(list, less or function(one, other) return one < other end)
 end
--- Lua's own writes over memory that is not its own when it is asked for some ranges. How many results it has room for depends on
--- the number of its arguments.
+-- Lua's built-in unpack corrupts memory for some ranges, so check them first. Pass the arguments on unchanged, because the number of
+-- results that fit depends on the number of arguments.
 function base.unpack(list, ...)
   local from, to = ...
   from, to = (from or 1) + 0, (to or #list) + 0
   if not (from > -2^31 and to < 2^31 and to - from < 8000) then error("too many results to unpack", 2) end
   return unpack(list, ...)
 end
--- Methods of strings are those of the library, which no script can change.
+-- Protect the string metatable, so that no script can modify the string library through it.
 getmetatable("").__metatable = false
 base.string, base.table, base.math = readonly(string), readonly(table), readonly(math)
 base.os = readonly({ clock = native.clock })
@@ -156,7 +156,7 @@ local globals = {
   __metatable = false,
 }
 
--- An error with the place where it was raised, as Redis tells it.
+-- Adds to an error the line at which it was raised, as Redis does.
 local function located(err)
   if type(err) ~= "table" then
     err = { err = "ERR " .. text_of(err) }
@@ -168,7 +168,7 @@ end
 return function(script, keys, arguments)
   local environment = { KEYS = keys, ARGV = arguments }
   function environment.loadstring(text, name)
-    -- A compiled chunk could do anything to the process.
+    -- Reject bytecode, which could escape the sandbox.
     if type(text) ~= "string" or text:byte(1) == 27 then return nil, "only text can be loaded" end
     if #text > 2^20 then return nil, "the text is too long" end
     local chunk, why = loadstring(text, name)

@@ -1,4 +1,4 @@
-//! Replies as scripts see them, and what scripts return as replies: the conversions of Redis.
+//! Conversions between RESP replies and Lua values, following Redis's rules.
 
 use super::{MADE_BYTES_MAX, string_bytes};
 use crate::protocol::error::CommandError;
@@ -6,10 +6,10 @@ use crate::protocol::reply::{Protocol, Reply, number_text};
 use bytes::Bytes;
 use mlua::{Lua, LuaString, Table, Value};
 
-/// Deepest table that is returned as a reply.
+/// Maximum nesting depth of a table that is returned as a reply.
 const DEPTH_MAX: usize = 128;
 
-/// Arguments of `redis.call` and the like, or what is wrong with them.
+/// Converts the arguments of `redis.call` and similar functions. The inner error describes invalid arguments.
 pub(super) fn to_arguments(count: usize, values: &Table) -> mlua::Result<Result<Vec<Bytes>, CommandError>> {
     if count == 0 {
         let none = "ERR Please specify at least one argument for this redis lib call";
@@ -33,7 +33,7 @@ pub(super) fn to_arguments(count: usize, values: &Table) -> mlua::Result<Result<
     Ok(Ok(arguments))
 }
 
-/// A reply as a script sees it.
+/// Converts a reply to a Lua value.
 pub(super) fn from_reply(lua: &Lua, reply: Reply, protocol: Protocol) -> mlua::Result<Value> {
     let resp3 = protocol == Protocol::Resp3;
     let field = |name: &str, value: Value| -> mlua::Result<Value> {
@@ -100,7 +100,7 @@ fn sequence(lua: &Lua, items: Vec<Reply>, protocol: Protocol) -> mlua::Result<Va
     Ok(Value::Table(table))
 }
 
-/// What a script has returned, as a reply. `protocol` is the one that the script has chosen.
+/// Converts a script's return value to a reply. `protocol` is the RESP version that the script has chosen.
 pub(super) fn to_reply(value: &Value, protocol: Protocol) -> Result<Reply, CommandError> {
     let mut conversion = Conversion { room: MADE_BYTES_MAX, has_booleans: protocol == Protocol::Resp3 };
     let reply = conversion.part(value, 0).unwrap_or(Reply::Null);
@@ -111,9 +111,9 @@ pub(super) fn to_reply(value: &Value, protocol: Protocol) -> Result<Reply, Comma
 }
 
 struct Conversion {
-    /// Each part takes of it, also what is there several times; nothing is right without any left. In bytes.
+    /// The remaining size budget in bytes. A value is charged each time it occurs. If this reaches zero, the result is invalid.
     room: usize,
-    /// Before RESP3 there are none: true is 1, and false is nothing.
+    /// Whether the protocol has booleans. In RESP2, true becomes 1 and false becomes nil.
     has_booleans: bool,
 }
 
@@ -166,7 +166,7 @@ impl Conversion {
     }
 }
 
-/// What a table says with one field, as that of an error; `None`: it is another.
+/// Converts a table with a special field, such as `err` or `ok`. Returns `None` for any other table.
 fn of_one_field(table: &Table) -> mlua::Result<Option<Reply>> {
     let text = |name: &str| -> mlua::Result<Option<Bytes>> {
         Ok(if let Value::String(text) = table.raw_get(name)? { Some(bytes(&text)) } else { None })
@@ -200,12 +200,12 @@ fn bytes(text: &LuaString) -> Bytes {
     Bytes::copy_from_slice(&text.as_bytes())
 }
 
-/// An error that ended a script, with its place. What the script has returned as a call has left none: that is nearly always in its last
-/// line.
+/// Formats the error that ended a script, with its line number. A tail call leaves no line number, so the last line is assumed,
+/// which is nearly always right.
 pub(super) fn error_text(error: &Value, sha: &str, last_line: usize) -> String {
     let error = match error {
         Value::Table(error) => error,
-        // What Lua says when it has no memory to call a handler with.
+        // Lua raises a plain value when it has no memory left to call the error handler.
         other => return format!("ERR {}; script: {sha}", other.to_string().unwrap_or_default()),
     };
     let text = |name: &str| {

@@ -1,4 +1,5 @@
-//! Takes a [transfer](crate::transaction::legacy::transfer) through its steps: at the node that was asked, or at one that has found its note.
+//! Drives a [transfer](crate::transaction::legacy::transfer) through its steps, on the node that received the command or on one
+//! that finds its note later.
 
 use super::{AcrossSlots, ByKey};
 use crate::broker::events::KeyEvent;
@@ -23,11 +24,11 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-/// Most transfers of which what was kept is deleted in one step.
+/// Maximum number of transfers whose retained data is deleted in one transaction.
 const FORGOTTEN_MAX: usize = 128;
 
 impl AcrossSlots {
-    /// Moves something to another slot. It would have done so over what `objects` say that keys hold.
+    /// Executes a transfer to another slot. `objects` are the values that were read by a dry run of the command.
     pub(super) async fn transfer(
         self: &Arc<Self>,
         transfer: Transfer,
@@ -38,18 +39,18 @@ impl AcrossSlots {
         let target = objects.get(&transfer.moved()?.target());
         let Hlc(target_written) = target.and_then(Object::max_timestamp).unwrap_or_default();
         let was_target_there = target.is_some_and(|target| target.visible(self.store.now_ms()).is_some());
-        // It is never closed, so there always is a turn.
+        // The semaphore is never closed, so this always yields a permit.
         let turn = self.transfers.clone().acquire_owned().await.ok();
         let (reply_tx, reply) = oneshot::channel();
         let this = self.clone();
         let transfer = Transfer { begun_ms: self.store.now_ms(), target_written, was_target_there, ..transfer };
-        // A task of its own, which a client that gives up does not stop half way.
+        // Run in a separate task, so that a client that disconnects cannot interrupt the transfer.
         tokio::spawn(async move {
             let moved = this.take_and_put(&transfer, protocol, consistency, objects).await;
             let is_moved = matches!(moved, Ok((_, true)));
             let _ = reply_tx.send(moved.map(|(answer, _)| answer));
             if is_moved {
-                // If it fails, the note is found later.
+                // If this fails, the note is found later and the cleanup is retried.
                 let _ = clean_up(&*this.store, &transfer).await;
             }
             drop(turn);
@@ -57,7 +58,7 @@ impl AcrossSlots {
         reply.await.unwrap_or_else(|_| Err(uncertain("this node is ending")))
     }
 
-    /// The answer to the client, and whether something was moved.
+    /// Executes the Take and Put steps. Returns the reply to the client, and whether anything was moved.
     async fn take_and_put(
         &self,
         transfer: &Transfer,
@@ -72,9 +73,9 @@ impl AcrossSlots {
         if !taken.replies.first().is_some_and(did_something) {
             return Ok((taken, false));
         }
-        // Most of its pages are what they were.
+        // Reuse the pages that were already read, because most of them are unchanged.
         objects.retain(|key, _| is_page(key) && slot(key) == slot(&source));
-        // From here on something was taken, so an error may not say that nothing was done.
+        // The value has now been taken, so an error must not claim that nothing was done.
         let (refusal, put) = self.put(transfer, objects, late_from, consistency).await.map_err(uncertain)?;
         let Some(refusal) = refusal else {
             let pushes = matches!(moved.command, Id::Lmove | Id::Blmove | Id::Rpoplpush | Id::Brpoplpush);
@@ -85,10 +86,10 @@ impl AcrossSlots {
         Ok((Answer { replies: vec![refusal], ..Answer::default() }, false))
     }
 
-    /// Ends a transfer whose node has not ended it, by the key of its note.
+    /// Completes a transfer that its node did not finish. `note` is the key of the transfer's note.
     ///
     /// # Errors
-    /// Why it has to be tried again later.
+    /// Returns an error message if the call must be retried later.
     pub async fn end_transfer(&self, note: &Bytes) -> Result<(), String> {
         let end = async {
             let found = read_strictly(&*self.store, note).await?;
@@ -102,10 +103,11 @@ impl AcrossSlots {
         end.await.map_err(|error: CommandError| error.to_string())
     }
 
-    /// Deletes what was [kept](crate::kept_for_backup) in one slot, by the keys of its notes. The backups that it was kept for have to have ended.
+    /// Deletes the data [retained for backups](crate::kept_for_backup) in one slot, given the keys of its notes. Those backups
+    /// must have ended.
     ///
     /// # Errors
-    /// Why it has to be tried again later.
+    /// Returns an error message if the call must be retried later.
     pub async fn forget_kept(&self, notes: &[Bytes]) -> Result<(), String> {
         let forget = |notes: &[Bytes]| {
             let with_content = |note: &Bytes| {
@@ -115,7 +117,7 @@ impl AcrossSlots {
             delete(&*self.store, notes.iter().filter_map(with_content).flatten().collect())
         };
         for notes in notes.chunks(FORGOTTEN_MAX) {
-            // Together they may be more than a step can read.
+            // Together they may exceed what one transaction can read, so fall back to deleting them one by one.
             if forget(notes).await.is_err() {
                 for note in notes.chunks(1) {
                     forget(note).await.map_err(|error| error.to_string())?;
@@ -136,15 +138,15 @@ impl AcrossSlots {
         let transfer = Some(Transfer { step: step.into(), ..transfer.clone() });
         let tells_events = self.store.broker().events.is_any();
         let program = Program { protocol, transfer, tells_events, ..Program::default() };
-        // Earlier nodes do not know the steps. Then they run here, and begin anew when others write the same keys.
+        // Nodes of earlier releases cannot execute the steps. They then run on this node, and are retried on conflicts.
         if self.store.level() < LEVEL_NOTES {
             return self.run_step(program, keys, consistency).await;
         }
         Answer::read(self.store.transact(keys, program.encode_to_vec().into(), consistency).await?)
     }
 
-    /// Puts what was taken where it belongs. Returns why it cannot be there, as a client is answered, and what has happened to the key
-    /// there. `late_from`: when the client may have given up.
+    /// Writes the taken value to its destination. Returns the encoded reply if it was refused, and the destination's keyspace
+    /// events. `late_from` is the time after which the client may have timed out.
     async fn put(
         &self,
         transfer: &Transfer,
@@ -164,7 +166,8 @@ impl AcrossSlots {
             let put = match self.read_all(wanted.clone(), HELD_BYTES_MAX.saturating_sub(held)).await {
                 Ok(found) => {
                     objects.extend(found);
-                    // What is only kept for a backup has arrived, perhaps so long ago that nothing is left of its mark.
+                    // Without a note, the content is retained only for a backup. It has already arrived, possibly so long ago
+                    // that its mark has been garbage-collected, so it must not be written again.
                     if objects.remove(&note).is_some_and(|note| note.visible(0).is_none()) {
                         objects.insert(content.clone(), Object::default());
                     }
@@ -179,11 +182,11 @@ impl AcrossSlots {
                 Ok(Answer { replies, elsewhere, events, .. }) if elsewhere.is_empty() => {
                     return Ok((replies.into_iter().next().filter(|reply| !did_something(reply)), events));
                 }
-                // Pages that are missing, or have changed since they were read.
+                // Some pages are missing, or have changed since they were read.
                 Ok(Answer { elsewhere, .. }) => {
                     wanted = elsewhere.into_iter().filter(|key| slot(key) == slot(&source)).collect();
                 }
-                // It is too large. That it stays where it is has to be decided, too.
+                // The value is too large. The refusal must also be decided by a Put step, which records it in the mark.
                 Err(error @ (CommandError::Text(_) | CommandError::Request(RequestError::Invalid(_)))) => {
                     refusal = Reply::from(error).encoded(Protocol::Resp2);
                     wanted.clear();
@@ -195,7 +198,7 @@ impl AcrossSlots {
         Err(CommandError::Contended)
     }
 
-    /// Returns what cannot be put where it was to go.
+    /// Returns a value to its source after the destination has refused it.
     async fn give_back(&self, transfer: &Transfer) -> Result<(), CommandError> {
         let moved = transfer.moved()?;
         let source = moved.source();
@@ -209,12 +212,12 @@ impl AcrossSlots {
     }
 }
 
-/// Deletes what is left of a transfer that has taken place, as far as no backup needs it.
+/// Deletes the hidden keys of a completed transfer, except for the data that a running backup needs.
 async fn clean_up(store: &dyn KeyValue, transfer: &Transfer) -> Result<(), CommandError> {
     let moved = transfer.moved()?;
     let source = moved.source();
     let deleted = |what| Placed::new(&transfer.stored(&source, what), &Object::default());
-    // A backup that is not under way yet finds it under its new key.
+    // A backup that has not started yet will find the value under its new key.
     let content = match Backups::newest(store).await? {
         None => deleted(Hidden::Content),
         Some(backup) => {
@@ -229,12 +232,12 @@ async fn clean_up(store: &dyn KeyValue, transfer: &Transfer) -> Result<(), Comma
     delete(store, vec![transfer.stored(&moved.target(), Hidden::Mark)]).await
 }
 
-/// Deletes keys of one slot in one step.
+/// Atomically deletes keys of one slot.
 async fn delete(store: &dyn KeyValue, keys: Vec<Bytes>) -> Result<(), CommandError> {
     place(store, keys.iter().map(|key| Placed::new(key, &Object::default())).collect()).await
 }
 
-/// Writes keys of one slot in one step.
+/// Atomically writes keys of one slot.
 async fn place(store: &dyn KeyValue, placed: Vec<Placed>) -> Result<(), CommandError> {
     let keys = placed.iter().map(|placed| placed.key.clone()).collect();
     let program = Program { placed, ..Program::default() };
