@@ -1,4 +1,4 @@
-//! The users in force, and logins. Users come from a [file](super::acl_file), which is read again when it changes.
+//! The current users, and authentication. Users come from a [file](super::acl_file), which is reloaded when it changes.
 
 use super::acl_file::{Users, read};
 use super::given::{GivenReport, GivenUsers};
@@ -18,40 +18,40 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tokio::time::Instant;
 
-/// How long earlier passwords work, if the file asks for that.
+/// How long replaced passwords stay valid, if the file requests an overlap.
 const OVERLAP: Duration = Duration::from_secs(180);
 
-/// How long a connection lasts that a token has opened, unless the client logs in again. Tokens expire earlier, and tell nothing about a
-/// connection that is open: what has it is still the pod that they were given to.
+/// How long a token login lasts unless the client logs in again. Tokens expire sooner, but their expiry says nothing about an
+/// open connection, which still belongs to the pod that the token was issued to.
 const TOKEN_LOGIN_MAX: Duration = Duration::from_secs(12 * 3600);
 
-/// Whom a client is taken for, and why.
+/// The user that a client is authenticated as, and the credential that it used.
 #[derive(Clone, Debug)]
 pub struct Login {
-    /// The user, with what it may do.
+    /// The user and its permissions.
     pub user: Arc<User>,
     proof: Proof,
 }
 
-/// What a client has proven its name by.
+/// The credential that a client authenticated with.
 #[derive(Clone, Debug)]
 enum Proof {
-    /// It did not have to.
+    /// No credential was required.
     None,
     Password(PasswordHash),
-    /// A token of a `ServiceAccount`. Then the client has to prove it again some time.
+    /// A `ServiceAccount` token. The client has to authenticate again before `until`.
     Token {
         until: Instant,
     },
 }
 
-/// The users in force, on all ports for clients.
+/// The current users, for all client ports.
 #[derive(Debug)]
 pub struct Acl {
     everyone: Arc<User>,
-    /// Who does not log in may do everything.
+    /// Whether unauthenticated clients have all permissions.
     login_optional: bool,
-    /// `None`: there is no file, and all clients have all rights.
+    /// `None` if there is no ACL file, in which case all clients have all permissions.
     file: Option<(PathBuf, Mutex<Loaded>)>,
     given: Option<GivenUsers>,
     token_keys: Option<TokenKeys>,
@@ -62,14 +62,15 @@ pub struct Acl {
 struct Loaded {
     changed: Option<SystemTime>,
     users: Arc<Users>,
-    /// Users from before, whose passwords work until then.
+    /// The previous users, and the time until which their passwords stay valid.
     replaced: Option<(Arc<Users>, Instant)>,
-    /// Why the file as it is now cannot be used.
+    /// Why the current contents of the file cannot be used.
     error: Option<String>,
 }
 
 impl Acl {
-    /// Users from a file. When it cannot be read, all logins fail; without one all clients have all rights.
+    /// Loads the users from the ACL file. If it cannot be read, all logins fail. If none is configured, all clients have all
+    /// permissions.
     #[must_use]
     pub fn open(settings: &RedisSettings) -> Self {
         let file = settings.acl_file.as_ref().map(|path| {
@@ -87,7 +88,8 @@ impl Acl {
         }
     }
 
-    /// Why the file as it is now cannot be used, so that the users of before stay; `None`: it is in use.
+    /// Returns why the current ACL file cannot be used, in which case the previous users stay in effect. Returns `None` if it is
+    /// in use.
     #[must_use]
     pub fn error(&self) -> Option<String> {
         let (path, loaded) = self.file.as_ref()?;
@@ -95,7 +97,7 @@ impl Acl {
         loaded.lock().error.clone()
     }
 
-    /// What is in force of the users that the operator has given.
+    /// Reports the status of the users that the operator provides.
     #[must_use]
     pub fn given(&self) -> GivenReport {
         self.users();
@@ -104,13 +106,13 @@ impl Acl {
         given.report(&own)
     }
 
-    /// Whether there is a file.
+    /// Whether an ACL file is configured.
     #[must_use]
     pub fn is_configured(&self) -> bool {
         self.file.is_some()
     }
 
-    /// Whom a client is taken for that has not logged in; `None`: it may do nothing until it has.
+    /// Returns the login of an unauthenticated client, or `None` if clients have to log in first.
     #[must_use]
     pub fn anonymous(&self) -> Option<Login> {
         self.anonymous_among(&self.users())
@@ -124,10 +126,10 @@ impl Acl {
         Some(Login { user, proof: Proof::None })
     }
 
-    /// The user of this name and password. The file is read again if it has changed.
+    /// Authenticates a user name and password. Reloads the file if it has changed.
     ///
     /// # Errors
-    /// [`LoginError`]: there is no such user, or its password was wrong or not looked at.
+    /// Fails with a [`LoginError`] if the user does not exist, the password is wrong, or the rate limit prevented checking it.
     pub fn authenticate(
         &self,
         name: &[u8],
@@ -158,7 +160,7 @@ impl Acl {
         checked.map_err(|error| if error == LoginError::Wrong { refusal } else { error })
     }
 
-    /// Whether a password is this user's, or was until a moment ago.
+    /// Whether a password is valid for this user, either currently or as a replaced password during the overlap.
     fn accepts(&self, user: &User, password: &PasswordHash) -> bool {
         let was_accepted = |(_, loaded): &(PathBuf, Mutex<Loaded>)| {
             let loaded = loaded.lock();
@@ -168,8 +170,8 @@ impl Acl {
         user.accepts(password) || (user.is_enabled() && self.file.as_ref().is_some_and(was_accepted))
     }
 
-    /// Tells which logins would no longer be what they were: the user is gone or disabled, its password another, or what it
-    /// may do.
+    /// Returns a predicate for revoked logins: those whose user was removed or disabled, or whose password or permissions
+    /// changed.
     pub(crate) fn revokes(&self) -> impl Fn(&Login) -> bool + use<'_> {
         let users = self.users();
         move |login| {
@@ -212,7 +214,7 @@ impl Collector for Acl {
     }
 }
 
-/// A file that has become unreadable leaves in force what was read before.
+/// Reloads the file if it has changed. If it has become unreadable, the previously loaded users stay in effect.
 fn reload(path: &Path, loaded: &Mutex<Loaded>) {
     let changed = std::fs::metadata(path).and_then(|metadata| metadata.modified()).ok();
     let mut loaded = loaded.lock();
@@ -226,7 +228,7 @@ fn reload(path: &Path, loaded: &Mutex<Loaded>) {
         }
         Err(error) => {
             let reason = Some(error.to_string());
-            // While it is gone, this is tried again each second and for each login.
+            // A missing file is retried every second and on every login, so log the error only once.
             if changed.is_some() || loaded.error != reason {
                 tracing::error!(%error, "cannot read the ACL file; keeping the users loaded before");
             }

@@ -1,4 +1,4 @@
-//! Files of users, in the format of a Redis ACL file.
+//! Parses users in the format of a Redis ACL file.
 //!
 //! ```text
 //! user default off
@@ -6,30 +6,31 @@
 //! user reader on #9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08 allkeys +@read
 //! ```
 //!
-//! Rules apply from left to right to a user who may do nothing. Unlike in Redis, the user `default` may do nothing unless
-//! the file says so: who mounts a file wants to keep others out. What is not known is an error, so that no rule is ignored.
+//! Rules apply from left to right, starting from a user without permissions. Unlike in Redis, the user `default` has no
+//! permissions unless the file grants them, because the purpose of mounting a file is to restrict access. An unknown rule is an
+//! error, so that no rule is silently ignored.
 //!
-//! With the line `# overlap`, passwords from before the file was changed work for some minutes more. The operator writes it for the user
-//! that it makes: applications may get the new password later than nodes do.
+//! With the line `# overlap`, the passwords from before a change to the file stay valid for a few more minutes. The operator
+//! writes this line for the user that it creates, because applications may get a new password later than the nodes do.
 
 use super::user::User;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// Longest file, in bytes.
+/// Maximum file size, in bytes.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// The line that has earlier passwords work for a while.
+/// The line that keeps replaced passwords valid for a while.
 const OVERLAP_LINE: &str = "# overlap";
 
-/// Why a file of users cannot be used.
+/// Why an ACL file cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum AclError {
-    /// It cannot be read.
+    /// The file cannot be read.
     #[error("{0}: {1}")]
     Read(PathBuf, std::io::Error),
-    /// It is longer than such files get.
+    /// The file exceeds the size limit.
     #[error("{0} is longer than {FILE_BYTES_MAX} bytes")]
     TooLong(PathBuf),
     /// A line is not `user NAME rules`.
@@ -38,35 +39,35 @@ pub enum AclError {
     /// A user appears twice.
     #[error("line {line}: user '{name}' appears twice")]
     Twice {
-        /// Which line.
+        /// The line number.
         line: usize,
-        /// Whose.
+        /// The user name.
         name: String,
     },
-    /// A rule that is not known.
+    /// A rule is unknown.
     #[error("line {line}: rule {place}, '{rule}', is not known here{}", why_hidden(.rule))]
     Rule {
-        /// Which line.
+        /// The line number.
         line: usize,
-        /// Which of its rules.
+        /// The position of the rule in the line, starting at 1.
         place: usize,
-        /// The rule, without what may be a password.
+        /// The rule, with any possible password redacted.
         rule: String,
     },
 }
 
-/// Reads a file of users, to see whether it can be used.
+/// Validates an ACL file.
 ///
 /// # Errors
-/// [`AclError`].
+/// Fails with an [`AclError`] if the file cannot be read or parsed.
 pub fn check(path: &Path) -> Result<(), AclError> {
     read(path).map(|_| ())
 }
 
-/// By name.
+/// Users by name.
 pub(crate) type Users = BTreeMap<String, Arc<User>>;
 
-/// The users of a file, and whether it has passwords from before work for a while.
+/// Returns the users of a file, and whether it requests an overlap for replaced passwords.
 pub(super) fn read(path: &Path) -> Result<(Users, bool), AclError> {
     let failed = |error| AclError::Read(path.to_owned(), error);
     if std::fs::metadata(path).map_err(failed)?.len() > FILE_BYTES_MAX {
@@ -76,10 +77,10 @@ pub(super) fn read(path: &Path) -> Result<(Users, bool), AclError> {
     Ok((parse(&text)?, text.lines().any(|line| line == OVERLAP_LINE)))
 }
 
-/// Users from the text of a file.
+/// Parses the text of an ACL file.
 pub(crate) fn parse(text: &str) -> Result<Users, AclError> {
     let mut users = Users::new();
-    // Editors of other systems put a mark before the text.
+    // Some editors add a byte order mark.
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     for (line, words) in (1..).zip(text.lines()) {
         let mut words = words.split_whitespace();
@@ -101,7 +102,8 @@ pub(crate) fn parse(text: &str) -> Result<Users, AclError> {
     Ok(users)
 }
 
-/// A rule as errors may quote it: without the `>` before it, a password looks like a rule.
+/// Redacts a rule for use in an error. A password whose leading `>` is missing looks like an unknown rule, and must not be
+/// quoted.
 pub(super) fn without_password(rule: &str) -> String {
     match rule.chars().next() {
         Some('+' | '-' | '~' | '%' | '&' | '(') => rule.to_owned(),

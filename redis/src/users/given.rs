@@ -1,5 +1,6 @@
-//! Users that the operator provides beside those of the ACL file: one for each `KeyValueUser`. They belong to several teams, so a bad line
-//! affects only its own user, and a changed file is loaded on a separate thread while logins use the previous users.
+//! Users that the operator provides in addition to those of the ACL file: one for each `KeyValueUser`. They belong to several
+//! teams, so a bad line affects only its own user, and a changed file is loaded on a separate thread while logins use the
+//! previous users.
 
 use super::acl_file::{Users, without_password};
 use super::user::{User, digits, hash};
@@ -13,7 +14,7 @@ use tokio::time::Instant;
 /// Interval between attempts to load a file that cannot be read. Every login checks for a new file.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// See the module.
+/// The operator-provided users, and the file that they are loaded from.
 #[derive(Debug)]
 pub(super) struct GivenUsers {
     path: PathBuf,
@@ -30,21 +31,21 @@ struct Loaded {
     attempt: Option<(Option<SystemTime>, Instant)>,
     given: Users,
     report: GivenReport,
-    /// Users of the ACL file, and those with the given ones.
+    /// The users of the ACL file, and the cached result of merging them with the operator-provided users.
     all: Option<(Arc<Users>, Arc<Users>)>,
 }
 
-/// What is in force of the given users.
+/// The status of the operator-provided users.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GivenReport {
-    /// SHA-256 of their file, in hexadecimal digits; empty: there is none.
+    /// SHA-256 of the loaded file in hexadecimal, or empty if there is none.
     pub file: String,
-    /// Users who have fewer rights than their lines say, and why.
+    /// Users that have fewer permissions than their rules specify, each with the reason.
     pub refused: BTreeMap<String, String>,
 }
 
 impl GivenUsers {
-    /// Loads a file, which may be missing. If it is removed later, its users stay.
+    /// Loads a file, which may be missing. If it is removed later, its users stay in effect.
     pub(super) fn of(path: PathBuf) -> Self {
         let loaded = Arc::new(Mutex::new(load(&path).unwrap_or_default()));
         Self { path, loaded }
@@ -64,7 +65,7 @@ impl GivenUsers {
         let reload = move || match load(&path) {
             Some(new) => {
                 let previous = std::mem::replace(&mut *shared.lock(), new);
-                // Outside the lock: it may have thousands of users.
+                // Drop the old state outside the lock, because it may have thousands of users.
                 drop(previous);
             }
             None => shared.lock().is_loading = false,
@@ -72,7 +73,7 @@ impl GivenUsers {
         loaded.is_loading = std::thread::Builder::new().name(String::from("users")).spawn(reload).is_ok();
     }
 
-    /// The users of the ACL file, and the given ones as far as their names are free.
+    /// Merges the operator-provided users with `own`, the users of the ACL file. If a name is in both, `own` wins.
     pub(super) fn beside(&self, own: Arc<Users>) -> Arc<Users> {
         self.refresh();
         let mut loaded = self.loaded.lock();
@@ -88,7 +89,7 @@ impl GivenUsers {
         all
     }
 
-    /// What was found when the file was last loaded. `own`: the users of the ACL file.
+    /// Returns the result of the last load. `own` is the users of the ACL file.
     pub(super) fn report(&self, own: &Users) -> GivenReport {
         let loaded = self.loaded.lock();
         let taken = own.keys().filter(|name| loaded.given.contains_key(*name));
@@ -103,9 +104,9 @@ fn modified(path: &Path) -> Option<SystemTime> {
     std::fs::metadata(path).and_then(|metadata| metadata.modified()).ok()
 }
 
-/// `None`: the file cannot be read.
+/// Returns `None` if the file cannot be read.
 fn load(path: &Path) -> Option<Loaded> {
-    // First the time, so that a change during the read is noticed.
+    // Get the modification time first, so that a change during the read is noticed.
     let changed = modified(path);
     Some(Loaded { changed, ..read(&std::fs::read_to_string(path).ok()?) })
 }
@@ -165,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rule_that_is_not_known_gives_no_rights() {
+    fn unknown_rule_grants_no_permissions() {
         let hash = "#".to_owned() + &digits(&hash(b"secret"));
         let text = format!(
             "user a.one on ~* +get +nonsense {hash}\nuser a.two on ~* +@all -nonsense {hash}\nuser a.three on ~* +get {hash}\n"

@@ -1,10 +1,11 @@
-//! Limits how fast passwords can be guessed: after some wrong passwords for a user from an address, one login a second is checked.
+//! Rate-limits password guessing. After a number of wrong passwords for a user from one address, only one login per second is
+//! checked.
 //!
-//! A password that was right from the same address before is always checked, so that applications which share an address do not
-//! lock each other out.
+//! A password that has previously succeeded from the same address is always checked, so that applications that share an address
+//! cannot lock each other out.
 //!
-//! Names that no user has share one entry for each address, so that inventing names does not push out the entries of users. What a
-//! client is told depends on all wrong logins from its address, and not on whether there is such a user.
+//! Unknown user names share one entry per address, so that invented names cannot evict the entries of real users. The error that
+//! a client gets depends on all failed logins from its address, so it does not reveal whether the user exists.
 
 use super::service_account::TokenError;
 use super::user::{PasswordHash, hash};
@@ -16,33 +17,33 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Wrong passwords that are checked without a pause.
+/// Number of wrong passwords that are checked before the rate limit applies.
 const FAILURES_MAX: u32 = 100;
-/// Time until one more is checked.
+/// Interval at which one more attempt is allowed.
 const PAUSE: Duration = Duration::from_secs(1);
-/// Most pairs of address and user that are remembered.
+/// Maximum number of tracked pairs of address and user.
 const REMEMBERED_MAX: usize = 10_000;
 
-/// Address, and hash of the user name; `None`: all wrong logins from there.
+/// An address and the hash of a user name. With `None`, the entry counts all failed logins from the address.
 type Source = (IpAddr, Option<PasswordHash>);
 
 /// Why a login was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LoginError {
-    /// There is no such user, it is disabled, or its password is another.
+    /// The user does not exist or is disabled, or the password is wrong.
     #[error("invalid username-password pair or user is disabled.")]
     Wrong,
-    /// The same, or the password was not looked at.
+    /// The address is rate-limited. The login was either wrong or not checked.
     #[error(
         "too many wrong passwords from this address; this one was wrong or was not checked: try again in a second"
     )]
     TooMany,
-    /// The password is a token of a `ServiceAccount`, and not a good one.
+    /// The password was treated as a `ServiceAccount` token, and was rejected.
     #[error("{0}")]
     Token(TokenError),
 }
 
-/// Recent logins.
+/// Recent login attempts, by address and user.
 #[derive(Debug)]
 pub(super) struct LoginLimiter(Cache<Source, Arc<Mutex<Attempts>>>);
 
@@ -60,10 +61,11 @@ impl Default for LoginLimiter {
 }
 
 impl LoginLimiter {
-    /// The result of `check`, which is `None` for a wrong password. `user` is empty if no user has the name.
+    /// Runs `check` if the rate limit allows it. `check` returns `None` for a wrong password. `user` is empty if no user has the
+    /// name.
     ///
     /// # Errors
-    /// The password was wrong, or the limit did not let it be checked.
+    /// Fails if the password is wrong, or if the rate limit prevented checking it.
     pub(super) fn check<T>(
         &self,
         (from, user): (IpAddr, &str),
@@ -84,7 +86,8 @@ impl LoginLimiter {
         let of_all = self.attempts((from, None), now);
         let mut of_all = of_all.lock();
         if of_all.left == 0 {
-            // Never more than what is left of one user: a password that was not checked is not called wrong.
+            // Restart the refill, so that the address never has more attempts left than one of its users. Otherwise an unchecked
+            // password could be reported as wrong.
             of_all.since = now;
             return Err(LoginError::TooMany);
         }
@@ -92,7 +95,7 @@ impl LoginLimiter {
         Err(LoginError::Wrong)
     }
 
-    /// The entry of a source, with what is left by now.
+    /// Returns the entry of a source, with its attempts refilled up to `now`.
     fn attempts(&self, source: Source, now: Instant) -> Arc<Mutex<Attempts>> {
         let new = || Ok::<_, Infallible>(Arc::new(Mutex::new(Attempts::new(now))));
         let Ok(attempts) = self.0.get_or_insert_with(&source, new);
@@ -113,7 +116,7 @@ impl Attempts {
     }
 }
 
-/// The address, or for IPv6 its network, since a host can use all addresses of it.
+/// Returns the address, or for IPv6 its /64 network, because one machine can use every address in it.
 fn network(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => Ipv6Addr::from(u128::from(address) >> 64 << 64).into(),
@@ -125,7 +128,7 @@ fn network(address: IpAddr) -> IpAddr {
 mod tests {
     use super::*;
 
-    /// How many of so many guesses are checked.
+    /// Makes `guesses` wrong guesses, and returns how many of them were checked.
     fn checked(limiter: &LoginLimiter, (from, user): (&str, &str), guesses: usize, now: Instant) -> usize {
         let mut checked = 0;
         for _ in 0..guesses {
@@ -139,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_passwords_slow_down_their_source_alone() {
+    fn wrong_passwords_throttle_only_their_source() {
         let (limiter, began) = (LoginLimiter::default(), Instant::now());
         let right = |from: &str, user: &str| {
             limiter.check((from.parse().unwrap(), user), &hash(b"right"), began, || Some(()))

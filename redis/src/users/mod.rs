@@ -1,4 +1,4 @@
-//! Users, their rights and their logins.
+//! Users, permissions and authentication.
 
 pub(crate) mod acl;
 pub(crate) mod acl_file;

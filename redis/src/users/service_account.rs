@@ -1,15 +1,17 @@
-//! Tokens of Kubernetes' `ServiceAccounts` as passwords. Such a user is named as Kubernetes names it,
-//! `system:serviceaccount:NAMESPACE:NAME`, and has the rights that the file of users gives it.
+//! Kubernetes `ServiceAccount` tokens as passwords. The user name is the one that Kubernetes uses,
+//! `system:serviceaccount:NAMESPACE:NAME`, and the ACL file defines its permissions.
 //!
-//! A token is checked without the API server, by its public keys. They are in a file:
+//! Tokens are verified with the API server's public keys, without contacting it. The keys are in a file:
 //!
 //! ```json
 //! {"issuer": "https://kubernetes.default.svc", "audience": "demo.shop.svc", "keys": [{"kty": "RSA", "kid": "…", "n": "…", "e": "AQAB"}]}
 //! ```
 //!
-//! While `"before": {"issuer": "…"}` is there, too, the API server issued tokens under that name until lately.
+//! If the file also contains `"before": {"issuer": "…"}`, the API server used that issuer name until recently, and its tokens are
+//! accepted too.
 //!
-//! Tokens are for one audience, the store. One for the API server is refused: an application is not to show it to anything else.
+//! A token's audience must be the store. Tokens for the API server are rejected, because an application should not send them
+//! anywhere else.
 
 use jsonwebtoken::crypto::{CryptoProvider, JwtVerifier, KeyUtils};
 use jsonwebtoken::dangerous::insecure_decode;
@@ -27,34 +29,34 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 
-/// What the names of these users begin with.
+/// The prefix of the user names of service accounts.
 pub(super) const PREFIX: &str = "system:serviceaccount:";
-/// Clocks of hosts may differ by so many seconds.
+/// Tolerated clock skew between hosts, in seconds.
 const CLOCK_TOLERANCE_SECONDS: u64 = 30;
 
-/// Why the token of a `ServiceAccount` is no login. It tells an application how it is set up, and nothing about users: that an account
-/// has no rights is told only with a good token of it.
+/// Why a `ServiceAccount` token was rejected. It helps to diagnose an application's setup, but reveals nothing about users: only
+/// the holder of a valid token learns that its account has no permissions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
-    /// The file of keys is not there.
+    /// The key file does not exist.
     #[error("the node has no keys yet to check tokens of service accounts with")]
     NoKeys,
-    /// It is no such token.
+    /// The password is not a well-formed token.
     #[error("the password is no token of a service account")]
     Unreadable,
-    /// Another key, or another issuer.
+    /// The token has the wrong signing key or issuer.
     #[error("the token does not come from the API server of this Kubernetes")]
     Signature,
-    /// It is for the API server, or for another store.
+    /// The token is for the API server, or for another store.
     #[error("the token is not for this store: its audience has to be the store's address, such as demo.shop.svc")]
     Audience,
-    /// It has run out, or is not valid yet.
+    /// The token has expired, or is not valid yet.
     #[error("the token has expired, or is not valid yet")]
     Time,
-    /// It is another account's.
+    /// The token belongs to another service account.
     #[error("the token is that of another service account")]
     Account,
-    /// It is good, and the account has no rights.
+    /// The token is valid, but the account has no permissions.
     #[error("the service account has no rights here: it needs a line in the Secret of users")]
     NoRights,
 }
@@ -65,7 +67,7 @@ struct Claims {
     sub: String,
 }
 
-/// The file.
+/// The contents of the key file.
 #[derive(Debug, Deserialize)]
 struct Keys {
     issuer: String,
@@ -75,41 +77,42 @@ struct Keys {
     before: Option<Issuer>,
 }
 
-/// Who issued tokens before.
+/// The previous issuer of tokens.
 #[derive(Debug, Deserialize)]
 struct Issuer {
     issuer: String,
 }
 
-/// The public keys in force.
+/// The current public keys.
 #[derive(Debug)]
 pub(super) struct TokenKeys {
     path: PathBuf,
     loaded: Mutex<(Option<SystemTime>, Option<Arc<Keys>>)>,
 }
 
-/// The name of the account that a token is for. Whether the token is good has yet to be found out.
+/// Returns the account name in a token, without verifying the token.
 #[must_use]
 pub fn account_of(token: &[u8]) -> Option<String> {
     insecure_decode::<Claims>(token).ok().map(|token| token.claims.sub)
 }
 
 impl TokenKeys {
-    /// Those of a file, which need not be there yet.
+    /// Uses the keys in a file, which need not exist yet.
     pub(super) fn of(path: PathBuf) -> Self {
-        // Fails if it was done before.
+        // This fails harmlessly if a provider is already installed.
         let _ = RING.install_default();
         Self { path, loaded: Mutex::default() }
     }
 
-    /// Checks that the token is good, and that of the account with this name.
+    /// Checks that the token is valid and belongs to the account with this name.
     pub(super) fn check(&self, name: &[u8], token: &[u8]) -> Result<(), TokenError> {
         let keys = self.keys().ok_or(TokenError::NoKeys)?;
         let account = keys.account_of(token)?;
         if account.as_bytes() == name { Ok(()) } else { Err(TokenError::Account) }
     }
 
-    /// Reads the file again if it has changed. One that has become unreadable leaves in force what was read before.
+    /// Returns the keys, and reloads the file if it has changed. If it has become unreadable, the previously loaded keys stay in
+    /// effect.
     fn keys(&self) -> Option<Arc<Keys>> {
         let changed = std::fs::metadata(&self.path).and_then(|metadata| metadata.modified()).ok();
         let mut loaded = self.loaded.lock();
@@ -138,7 +141,7 @@ fn read(path: &Path) -> std::io::Result<Keys> {
     Ok(keys)
 }
 
-/// How Kubernetes signs with a key. The kind of key decides, and not the token.
+/// Returns the algorithm that Kubernetes uses with a key. It is derived from the key type, never from the token.
 fn algorithm(key: &Jwk) -> Option<Algorithm> {
     match &key.algorithm {
         AlgorithmParameters::RSA(_) => Some(Algorithm::RS256),
@@ -152,7 +155,7 @@ fn algorithm(key: &Jwk) -> Option<Algorithm> {
 }
 
 impl Keys {
-    /// The account that a good token is for.
+    /// Verifies a token, and returns its account name.
     fn account_of(&self, token: &[u8]) -> Result<String, TokenError> {
         let header = decode_header(token).map_err(|_| TokenError::Unreadable)?;
         let key = header.kid.and_then(|id| self.set.find(&id)).ok_or(TokenError::Signature)?;
@@ -178,7 +181,7 @@ impl Keys {
     }
 }
 
-/// Checks signatures with ring, as everything here does.
+/// Verifies signatures with ring, the crypto library that is used throughout Annulus.
 static RING: CryptoProvider = CryptoProvider {
     signer_factory: |_, _| Err(ErrorKind::UnsupportedAlgorithm.into()),
     verifier_factory: |algorithm, key| Ok(Box::new(RingVerifier(*algorithm, key.clone()))),
@@ -216,11 +219,11 @@ mod tests {
     use super::*;
     use serde_json::Value;
 
-    /// Tokens like those of API servers, valid until 2100. The private keys are deleted.
+    /// Tokens like those that API servers issue, valid until 2100. The private keys were deleted.
     const TOKENS: &str = include_str!("tokens.json");
 
     #[test]
-    fn a_token_is_checked_as_kubernetes_signs_it() {
+    fn only_valid_kubernetes_tokens_are_accepted() {
         let tokens: Value = serde_json::from_str(TOKENS).unwrap();
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, tokens["keys"].to_string()).unwrap();

@@ -1,4 +1,4 @@
-//! A user: its passwords, and which commands it may carry out on which keys and channels.
+//! A user: its passwords, and the commands, keys and channels that it may use.
 
 use crate::catalogue::categories::{CATEGORIES, categories};
 use crate::catalogue::keys::Flags;
@@ -16,12 +16,12 @@ use std::sync::LazyLock;
 /// SHA-256 of a password.
 pub(crate) type PasswordHash = [u8; 32];
 
-/// Of a password.
+/// Hashes a password.
 pub(crate) fn hash(password: &[u8]) -> PasswordHash {
     Sha256::digest(password).into()
 }
 
-/// A user and what it may do.
+/// A user and its permissions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct User {
     /// Its name.
@@ -29,14 +29,14 @@ pub struct User {
     enabled: bool,
     any_password: bool,
     passwords: Vec<PasswordHash>,
-    /// By place in the command table.
+    /// Indexed like the command table.
     commands: Vec<Permission>,
     keys: Vec<KeyPattern>,
-    /// Patterns of channels that it may publish to and listen to.
+    /// Patterns of the channels that it may publish and subscribe to.
     channels: Vec<Bytes>,
 }
 
-/// The pattern of all keys, or channels.
+/// The pattern that matches all keys or channels.
 const ANY: Bytes = Bytes::from_static(b"*");
 
 /// A command by its index in the table, or one of its subcommands by its index among them.
@@ -58,12 +58,12 @@ static CATEGORY_MEMBERS: LazyLock<Vec<Vec<CommandIndex>>> = LazyLock::new(|| {
     members
 });
 
-/// What a user may do of one command.
+/// A user's permissions for one command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Permission {
-    /// The command, as far as it has no subcommands.
+    /// Whether the command is allowed when no known subcommand is given.
     command: bool,
-    /// Its subcommands, by their place among them.
+    /// Whether each subcommand is allowed, by its index.
     subcommands: Vec<bool>,
 }
 
@@ -87,7 +87,7 @@ impl KeyPattern {
         Self { pattern: ANY, read: true, write: true }
     }
 
-    /// As a rule.
+    /// Formats the pattern as an ACL rule.
     fn rule(&self) -> String {
         let access = match (self.read, self.write) {
             (true, true) => "",
@@ -99,7 +99,7 @@ impl KeyPattern {
 }
 
 impl User {
-    /// A user who may do nothing.
+    /// Creates a user without any permissions.
     pub(crate) fn without_rights(name: String) -> Self {
         let nothing = |spec: &Spec| Permission {
             command: false,
@@ -116,7 +116,7 @@ impl User {
         }
     }
 
-    /// Who may do everything, without a password.
+    /// Creates a `default` user that has all permissions and needs no password.
     pub(crate) fn unbounded() -> Self {
         let mut user = Self::without_rights(String::from("default"));
         (user.enabled, user.any_password) = (true, true);
@@ -125,34 +125,34 @@ impl User {
         user
     }
 
-    /// Whether it may come in without a password.
+    /// Whether the user can log in without a password.
     pub(crate) fn needs_no_password(&self) -> bool {
         self.enabled && self.any_password
     }
 
-    /// Whether it may come in at all.
+    /// Whether the user is enabled.
     pub(crate) fn is_enabled(&self) -> bool {
         self.enabled
     }
 
-    /// Whether it may come in with the password of this hash.
+    /// Whether the user can log in with the password that has this hash.
     pub(crate) fn accepts(&self, password: &PasswordHash) -> bool {
-        // Of hashes the time of comparing tells nothing about the password.
+        // These are hashes, so the timing of the comparison reveals nothing about the password.
         self.enabled && (self.any_password || self.passwords.contains(password))
     }
 
-    /// Whether it may do what the other may, and nothing else.
+    /// Whether both users have exactly the same permissions.
     pub(crate) fn may_the_same(&self, other: &Self) -> bool {
         self.commands == other.commands && self.keys == other.keys && self.channels == other.channels
     }
 
-    /// Whether it may do everything.
+    /// Whether the user has all permissions.
     pub(crate) fn may_everything(&self) -> bool {
         let all = |permission: &Permission| permission.command && permission.subcommands.iter().all(|may| *may);
         self.keys.contains(&KeyPattern::any()) && self.channels.contains(&ANY) && self.commands.iter().all(all)
     }
 
-    /// `None`: no such rule.
+    /// Applies an ACL rule. Returns `None` if the rule is unknown.
     pub(crate) fn apply(&mut self, rule: &str) -> Option<()> {
         match rule.to_ascii_lowercase().as_str() {
             "on" => self.enabled = true,
@@ -223,7 +223,7 @@ impl User {
         } else {
             match Spec::find(what.as_bytes()) {
                 Some(spec) => self.commands[spec.index()].set(allowed),
-                // What Redis has and Annulus has not is refused anyway.
+                // Accept rules for Redis commands that Annulus does not support. Those commands are rejected anyway.
                 None => unsupported::reason(what.as_bytes()).map(|_| ())?,
             }
         }
@@ -240,27 +240,27 @@ impl User {
         }
     }
 
-    /// Whether it may publish or subscribe to a channel.
+    /// Whether the user may publish or subscribe to a channel.
     pub(crate) fn may_access_channel(&self, channel: &[u8]) -> bool {
         self.channels.iter().any(|allowed| glob::matches(allowed, channel))
     }
 
-    /// Whether it may know what this key holds.
+    /// Whether the user may read this key.
     pub(crate) fn may_read(&self, key: &[u8]) -> bool {
         self.keys.iter().any(|of| of.read && glob::matches(&of.pattern, key))
     }
 
-    /// Whether the user may carry out a command, for other interfaces than RESP.
+    /// Checks that the user may execute a command. For front ends other than RESP.
     ///
     /// # Errors
-    /// Why not.
+    /// Fails with the error text if the command is unknown or not permitted.
     pub fn may(&self, command: &[Bytes]) -> Result<(), String> {
         let found = command.first().and_then(|name| Spec::find(name));
         let spec = found.ok_or_else(|| CommandError::not_served(command).to_string())?;
         self.permits(spec, command).map_err(|error| error.to_string())
     }
 
-    /// Whether the user may carry out a command on these keys and channels.
+    /// Checks that the user may execute a command on the keys and channels in its arguments.
     pub(crate) fn permits(&self, spec: &Spec, arguments: &[Bytes]) -> Result<(), CommandError> {
         let permission = &self.commands[spec.index()];
         let word = arguments.get(1).filter(|_| !permission.subcommands.is_empty());
@@ -287,7 +287,7 @@ impl User {
         let permitted = |(key, flags): (&Bytes, Flags)| {
             let reads = flags.contains(&"access");
             let writes = flags.iter().any(|flag| matches!(*flag, "insert" | "update" | "delete"));
-            // As in Redis, one pattern has to give all rights that it takes.
+            // As in Redis, a single pattern has to grant all the permissions that the access needs.
             let gives = |of: &KeyPattern| (of.read || !reads) && (of.write || !writes);
             self.keys.iter().any(|of| gives(of) && glob::matches(&of.pattern, key))
         };
@@ -298,7 +298,8 @@ impl User {
         }
     }
 
-    /// Patterns to listen to have to be allowed as they are.
+    /// Whether the user may use a channel in this command. A `PSUBSCRIBE` pattern must equal an allowed pattern, unless all
+    /// channels are allowed.
     fn may_use(&self, spec: &Spec, channel: &Bytes) -> bool {
         match spec.id {
             Id::Psubscribe => self.channels.iter().any(|allowed| allowed == channel || *allowed == ANY),
@@ -306,7 +307,7 @@ impl User {
         }
     }
 
-    /// The user as ACL GETUSER tells it.
+    /// Describes the user for `ACL GETUSER`.
     pub(crate) fn described(&self) -> Reply {
         let mut flags = vec![if self.enabled { "on" } else { "off" }];
         flags.extend(self.any_password.then_some("nopass"));
@@ -327,10 +328,10 @@ impl User {
         self.channels.iter().map(|pattern| format!("&{}", String::from_utf8_lossy(pattern)))
     }
 
-    /// What the user may do, as rules.
+    /// Formats the user's command permissions as ACL rules.
     fn command_rules(&self) -> String {
         let allowed = self.commands.iter().filter(|permission| permission.command).count();
-        // By what it takes fewer words to say.
+        // Start from `+@all` or `-@all`, whichever needs fewer exceptions.
         let all = allowed > COMMANDS.len() / 2;
         let sign = |allowed: bool| if allowed { '+' } else { '-' };
         let mut words = vec![format!("{}@all", sign(all))];
@@ -344,7 +345,7 @@ impl User {
         words.join(" ")
     }
 
-    /// The user as a line of the file.
+    /// Formats the user as a line of an ACL file.
     pub(crate) fn line(&self) -> String {
         let mut words = vec![format!("user {}", self.name), String::from(if self.enabled { "on" } else { "off" })];
         if self.any_password {
@@ -358,7 +359,7 @@ impl User {
     }
 }
 
-/// Channels that a command sends to, or begins to listen to.
+/// Returns the channels that a command publishes or subscribes to.
 fn channels_of<'a>(spec: &Spec, arguments: &'a [Bytes]) -> &'a [Bytes] {
     let channels = match spec.id {
         Id::Publish | Id::Spublish => arguments.get(1..2),
@@ -368,14 +369,14 @@ fn channels_of<'a>(spec: &Spec, arguments: &'a [Bytes]) -> &'a [Bytes] {
     channels.unwrap_or_default()
 }
 
-/// Digits of a hash.
+/// Formats a hash in hexadecimal.
 pub(super) fn digits(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 fn from_hex(digits: &str) -> Option<PasswordHash> {
     let mut bytes = [0; 32];
-    // Reading a number would take a sign for a digit.
+    // `from_str_radix` would accept a sign in place of a digit.
     if digits.len() != 64 || !digits.bytes().all(|digit| digit.is_ascii_hexdigit()) {
         return None;
     }

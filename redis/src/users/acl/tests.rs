@@ -26,7 +26,7 @@ fn rules_apply_from_left_to_right() {
 }
 
 #[test]
-fn a_file_may_come_from_any_editor() {
+fn parser_accepts_bom_crlf_and_any_case() {
     let plain = parse("user a on nopass ~* &* +@all\nuser b off\n").unwrap();
     for text in [
         "\u{feff}user a on nopass ~* &* +@all\r\nuser b off\r\n",
@@ -38,7 +38,7 @@ fn a_file_may_come_from_any_editor() {
 }
 
 #[test]
-fn what_a_command_does_to_each_of_its_keys_decides() {
+fn permissions_depend_on_how_a_command_accesses_each_key() {
     let users = parse("user a on nopass ~own:* %R~in:* %W~out:* +@all\n").unwrap();
     let a = &users["a"];
     for line in [
@@ -92,7 +92,7 @@ fn what_a_command_does_to_each_of_its_keys_decides() {
 }
 
 #[test]
-fn rights_to_the_same_keys_add_up_if_the_pattern_is_the_same() {
+fn key_permissions_combine_only_for_identical_patterns() {
     let users = parse("user a on nopass %R~x %W~x %R~y* %W~y ~z %R~z +@all\n").unwrap();
     let a = &users["a"];
     for line in ["incr x", "getdel x", "get y", "set y 1", "exists y", "get y1", "incr z"] {
@@ -105,7 +105,7 @@ fn rights_to_the_same_keys_add_up_if_the_pattern_is_the_same() {
 }
 
 #[test]
-fn subcommands_and_ways_of_access_are_told_apart() {
+fn subcommand_and_read_write_permissions_are_enforced() {
     let users = parse(
         "user most on nopass %R~in:* %W~out:* %RW~both:* +@all -config|set -client +client|id +client|setinfo\n\
          user few on nopass allkeys -@all +config|get +@string -get\n",
@@ -124,7 +124,7 @@ fn subcommands_and_ways_of_access_are_told_apart() {
 }
 
 #[test]
-fn channels_are_those_that_the_rules_name() {
+fn channel_permissions_are_enforced() {
     let users = parse(
         "user app on nopass ~app:* &app:* +@all\nuser all on nopass allkeys &x allchannels +@all\n\
          user none on nopass allkeys &x resetchannels +@all\n",
@@ -141,7 +141,7 @@ fn channels_are_those_that_the_rules_name() {
         ("spublish other x", false),
         ("subscribe app:1 other", false),
         ("ssubscribe other", false),
-        // A pattern that matches more, and one that matches less: as in Redis it has to be the very one.
+        // As in Redis, a pattern must equal an allowed one. Both a wider and a narrower pattern are rejected.
         ("psubscribe *", false),
         ("psubscribe app:1*", false),
     ] {
@@ -155,7 +155,7 @@ fn channels_are_those_that_the_rules_name() {
 }
 
 #[test]
-fn who_may_do_nothing_dangerous_reads_no_password_hashes() {
+fn user_without_dangerous_commands_cannot_read_password_hashes() {
     let users = parse("user app on >secret allkeys +@all -@dangerous\n").unwrap();
     let app = &users["app"];
     for dangerous in ["acl list", "ACL GETUSER app", "acl users", "config get x", "client list", "keys *", "info"]
@@ -168,7 +168,7 @@ fn who_may_do_nothing_dangerous_reads_no_password_hashes() {
     assert_eq!(parse(&app.line()).unwrap()["app"], *app, "what is listed can be read");
 }
 
-/// How a login from always the same address is answered.
+/// Attempts a login, always from the same address.
 fn login(acl: &Acl, name: &str, password: &str) -> Result<(), LoginError> {
     let from = SocketAddr::from(([10, 0, 0, 1], 1));
     acl.authenticate(name.as_bytes(), password.as_bytes(), Some(from)).map(|_| ())
@@ -181,7 +181,7 @@ fn with_one_user() -> (tempfile::NamedTempFile, Acl) {
     (file, Acl::open(&settings))
 }
 
-/// Counts what is logged.
+/// Counts log events.
 #[derive(Clone, Default)]
 struct Log(Arc<AtomicUsize>);
 
@@ -208,7 +208,7 @@ impl tracing::Subscriber for Log {
 }
 
 #[test]
-fn a_file_that_is_gone_is_logged_once() {
+fn missing_file_is_logged_once() {
     let (file, acl) = with_one_user();
     drop(file);
     let log = Log::default();
@@ -217,7 +217,7 @@ fn a_file_that_is_gone_is_logged_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_replaced_password_works_for_a_while_if_the_file_says_so() {
+async fn replaced_password_stays_valid_during_the_overlap() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let write = |text: &str, seconds: u64| {
         std::fs::write(file.path(), text).unwrap();
@@ -244,7 +244,7 @@ async fn a_replaced_password_works_for_a_while_if_the_file_says_so() {
 }
 
 #[test]
-fn guesses_are_answered_alike_whether_there_is_the_user_or_not() {
+fn failed_logins_do_not_reveal_whether_a_user_exists() {
     for name in ["app", "nobody"] {
         let (_file, acl) = with_one_user();
         let wrong = (0..150).filter(|_| login(&acl, name, "wrong") == Err(LoginError::Wrong)).count();
@@ -256,17 +256,17 @@ fn guesses_are_answered_alike_whether_there_is_the_user_or_not() {
 }
 
 #[test]
-fn inventing_names_brings_no_more_guesses() {
+fn invented_user_names_do_not_reset_the_rate_limit() {
     let (_file, acl) = with_one_user();
     let guess = |name: &str, times: usize| (0..times).all(|_| login(&acl, name, "wrong").is_err());
     assert!(guess("app", 100) && (0..30_000).all(|number| guess(&format!("invented{number}"), 3)));
-    // At least as many as there have been seconds since.
+    // Use up the attempts that have been refilled meanwhile, at one per second.
     assert!(guess("app", 50));
     assert_eq!(login(&acl, "app", "secret"), Err(LoginError::TooMany));
 }
 
 #[test]
-fn what_is_not_known_is_an_error_and_no_password_is_told() {
+fn unknown_rules_are_errors_that_do_not_reveal_passwords() {
     const HIDDEN: &str = "; it is not shown, since it may be a password, which has to begin with '>'";
     let signed = format!("user a #{}", "+f".repeat(32));
     for (text, expected) in [
@@ -288,7 +288,7 @@ fn what_is_not_known_is_an_error_and_no_password_is_told() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_service_account_has_to_log_in_again_some_time() {
+async fn service_account_login_expires() {
     let tokens: serde_json::Value = serde_json::from_str(include_str!("../tokens.json")).unwrap();
     let (users, keys) = (tempfile::NamedTempFile::new().unwrap(), tempfile::NamedTempFile::new().unwrap());
     std::fs::write(&users, "user system:serviceaccount:search:web on ~* +@all\n").unwrap();
@@ -312,7 +312,7 @@ async fn a_service_account_has_to_log_in_again_some_time() {
     assert_eq!(acl.authenticate(b"app", token, None).unwrap_err(), LoginError::Wrong);
 }
 
-/// An ACL with the user `app`, and the path of its given users.
+/// Returns an ACL with the user `app`, and the path of its file of operator-provided users.
 fn with_given_users(directory: &Path, given: &str) -> (Acl, PathBuf) {
     let (own, path) = (directory.join("own.acl"), directory.join("users.acl"));
     std::fs::write(&own, "user app on >secret allkeys +@all\n").unwrap();
@@ -323,7 +323,7 @@ fn with_given_users(directory: &Path, given: &str) -> (Acl, PathBuf) {
     (Acl::open(&settings), path)
 }
 
-/// Each pass over a user's rules that meets an unknown one logs a warning.
+/// Each pass over a user's rules logs a warning if it finds an unknown rule, so the warnings count the passes.
 #[test]
 fn unknown_rules_of_a_given_user_are_skipped_in_one_pass() {
     let (directory, warnings) = (tempfile::tempdir().unwrap(), Arc::new(Log::default()));
