@@ -1,39 +1,40 @@
-//! Finds where requests and replies end, without keeping them. Requests are arrays, so both are values of Redis' protocol.
+//! Finds the boundaries of requests and replies without buffering them. Requests are arrays, so both are RESP values.
 
-/// Longest first line of a value that is read, in bytes. Numbers are shorter; of other lines only the kind matters.
+/// Maximum number of bytes retained from the first line of a value. Numbers are shorter, and for other lines only the type
+/// matters.
 const HEADER_BYTES_MAX: usize = 32;
-/// How the last reply begins on a connection whose client does not speak the protocol.
+/// The prefix of the last reply to a client that violates the protocol.
 const PROTOCOL_ERROR: &[u8] = b"-ERR Protocol error";
-/// What a node says last to a sidecar that is not to go on at another one, since `CLIENT KILL` has ended its client.
+/// A node's last reply to a sidecar after `CLIENT KILL`. It tells the sidecar not to fail over to another node.
 pub(crate) const KILLED: &[u8] = b"-KILLED\r\n";
 
-/// Bytes that are no value of the protocol, such as inline commands.
+/// The input is not a RESP value, for example because it is an inline command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct NotFramed;
 
-/// How far a stream of values has been read.
+/// The state of a scanner over a stream of RESP values.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Frames {
-    /// Values that the one under way still lacks; 0: none is under way.
+    /// Number of elements still missing from the current value; 0 between values.
     missing: u64,
-    /// The line under way, as far as it matters.
+    /// The relevant prefix of the current line.
     header: Vec<u8>,
-    /// Whether the line under way has a carriage return at its end so far.
+    /// Whether the last byte of the current line so far is a carriage return.
     returned: bool,
-    /// Bytes of a string, and of its end, that are still to come.
+    /// Remaining bytes of a bulk string, including its line ending.
     skip: u64,
-    /// Whether the value under way is a message that no request has asked for.
+    /// Whether the current value is a push message.
     pushed: bool,
-    /// Whether it is an error.
+    /// Whether the current value is an error.
     error: bool,
-    /// Whether it is an error after which the connection ends.
+    /// Whether the current value is an error after which the connection closes.
     last: bool,
-    /// Whether it is [`KILLED`].
+    /// Whether the current value is [`KILLED`].
     killed: bool,
 }
 
 impl Frames {
-    /// Reads on. Returns how many of the bytes belong to the value under way, and whether it ends there.
+    /// Scans more input. Returns how many of the bytes belong to the current value, and whether they complete it.
     pub(super) fn next(&mut self, bytes: &[u8]) -> Result<(usize, bool), NotFramed> {
         let mut at = 0;
         while at < bytes.len() {
@@ -61,38 +62,38 @@ impl Frames {
         Ok((at, false))
     }
 
-    /// Whether the value that has ended was a message that no request has asked for.
+    /// Whether the value just completed was a push message.
     pub(super) fn was_pushed(&self) -> bool {
         self.pushed
     }
 
-    /// Whether it was an error.
+    /// Whether the value just completed was an error.
     pub(super) fn was_error(&self) -> bool {
         self.error
     }
 
-    /// Whether it was an error after which the connection ends.
+    /// Whether the value just completed was an error after which the connection closes.
     pub(super) fn was_last(&self) -> bool {
         self.last
     }
 
-    /// Whether it was [`KILLED`].
+    /// Whether the value just completed was [`KILLED`].
     pub(super) fn was_killed(&self) -> bool {
         self.killed
     }
 
-    /// Whether a value has begun and not ended.
+    /// Whether a value has been partly scanned.
     pub(super) fn is_within(&self) -> bool {
         self.missing > 0 || self.skip > 0 || !self.header.is_empty()
     }
 
-    /// Takes up a line that is complete.
+    /// Processes a complete header line.
     fn begin_value(&mut self) -> Result<(), NotFramed> {
         let header = std::mem::take(&mut self.header);
         let (kind, rest) = header.split_first().ok_or(NotFramed)?;
         let count = || {
             let digits = std::str::from_utf8(rest).ok()?.trim_end_matches('\r');
-            // Nothing is there: -1.
+            // A length of -1 means null.
             digits.parse().map(|count: i64| u64::try_from(count).ok()).ok()
         };
         if self.missing == 0 {
@@ -111,7 +112,7 @@ impl Frames {
             }
             b'*' | b'~' | b'>' => count().ok_or(NotFramed)?.unwrap_or(0),
             b'%' => count().ok_or(NotFramed)?.unwrap_or(0).saturating_mul(2),
-            // Attributes come before the value that they are about.
+            // Attributes precede the value that they describe.
             b'|' => count().ok_or(NotFramed)?.unwrap_or(0).saturating_mul(2).saturating_add(1),
             _ => return Err(NotFramed),
         };
@@ -125,7 +126,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// Lengths of the values in a stream that comes in pieces of this size.
+    /// Returns the lengths of the values in a stream that arrives in chunks of `piece` bytes.
     fn lengths(stream: &[u8], piece: usize) -> Result<Vec<usize>, NotFramed> {
         let (mut frames, mut lengths, mut length) = (Frames::default(), Vec::new(), 0);
         for mut bytes in stream.chunks(piece) {
@@ -142,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn values_of_all_kinds_end_where_they_end() {
+    fn boundaries_of_all_value_types_are_found() {
         let values = [
             "+OK\r\n",
             "-ERR a long error, of which only the first byte matters to whoever looks for its end\r\n",
@@ -167,7 +168,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_are_survived(stream in proptest::collection::vec(prop_oneof![
+        fn scanner_survives_any_input(stream in proptest::collection::vec(prop_oneof![
             Just(b'\r'), Just(b'\n'), Just(b'*'), Just(b'$'), Just(b'%'), Just(b'9'), any::<u8>()
         ], 0..200)) {
             prop_assert_eq!(lengths(&stream, 1), lengths(&stream, 200));

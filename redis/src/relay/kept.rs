@@ -1,21 +1,21 @@
-//! Requests without a reply, as they were sent: for another node, if this one ends before it answers them.
+//! Buffers unanswered requests verbatim, so that they can be replayed on another node if this one stops before answering them.
 
 use bytes::{Buf, BytesMut};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
-/// Most bytes that are kept for one connection.
+/// Maximum number of bytes buffered for one connection.
 const BYTES_MAX: usize = 8 << 20;
 
-/// Room for the requests of all connections.
+/// The memory budget for the replay buffers of all connections.
 #[derive(Debug)]
 pub struct Room {
     free_bytes: AtomicUsize,
 }
 
 impl Room {
-    /// So many bytes.
+    /// Creates a budget of `bytes` bytes.
     #[must_use]
     pub fn new(bytes: usize) -> Arc<Self> {
         Arc::new(Self { free_bytes: AtomicUsize::new(bytes) })
@@ -30,42 +30,42 @@ impl Room {
     }
 }
 
-/// The requests of one connection, in order, as far as there is room for them.
+/// The replay buffer of one connection: its unanswered requests in order, as far as they fit.
 #[derive(Debug, Default)]
 pub(super) struct Kept {
     room: Option<Arc<Room>>,
     bytes: BytesMut,
-    /// Lengths of those that are whole, and their sum.
+    /// The lengths of the complete requests, and their sum.
     lengths: VecDeque<usize>,
     whole_bytes: usize,
-    /// Those of lower numbers are not kept.
+    /// Requests with a lower number than this are not buffered.
     from: u64,
 }
 
 impl Kept {
-    /// None yet, within this room.
+    /// Creates an empty buffer that draws on this budget.
     pub(super) fn within(room: &Arc<Room>) -> Self {
         let mut kept = Self::default();
         kept.room = Some(room.clone());
         kept
     }
 
-    /// Whether this one and all behind it are kept.
+    /// Whether this request and all later ones are buffered.
     pub(super) fn has(&self, number: u64) -> bool {
         self.from <= number
     }
 
-    /// All of them, and what has come of the next.
+    /// Returns all buffered requests, including the received part of an incomplete one.
     pub(super) fn all(&self) -> &[u8] {
         &self.bytes
     }
 
-    /// The first, if it is whole.
+    /// Returns the first request, if it is complete.
     pub(super) fn first(&self) -> Option<&[u8]> {
         self.lengths.front().map(|length| &self.bytes[..*length])
     }
 
-    /// Adds a part of a request. Without room for it, neither this one nor those before it are kept any longer.
+    /// Appends a part of a request. If it does not fit, this request and all earlier ones are dropped from the buffer.
     pub(super) fn add(&mut self, number: u64, part: &[u8]) {
         if !self.has(number) {
             return;
@@ -79,7 +79,7 @@ impl Kept {
         }
     }
 
-    /// Ends a request, and returns it if it is kept.
+    /// Marks a request as complete, and returns it if it is buffered.
     pub(super) fn end(&mut self, number: u64) -> Option<&[u8]> {
         if !self.has(number) {
             return None;
@@ -90,7 +90,7 @@ impl Kept {
         Some(request)
     }
 
-    /// Drops the one of this number, which is the first.
+    /// Drops the request with this number, which must be the oldest.
     pub(super) fn drop_first(&mut self, number: u64) {
         if self.has(number)
             && let Some(length) = self.lengths.pop_front()
@@ -100,7 +100,7 @@ impl Kept {
         }
     }
 
-    /// Drops those that are whole.
+    /// Drops all complete requests.
     pub(super) fn drop_whole(&mut self) {
         self.forget(self.whole_bytes);
         (self.lengths, self.whole_bytes) = (VecDeque::new(), 0);
@@ -112,7 +112,7 @@ impl Kept {
             room.give_back(bytes);
         }
         if self.bytes.is_empty() {
-            // Idle connections shall not keep the room that a busy moment needed.
+            // Idle connections must not retain the capacity that they needed during a burst.
             (self.bytes, self.lengths) = (BytesMut::new(), VecDeque::new());
         }
     }
@@ -129,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn connections_share_their_room_and_give_it_back() {
+    fn connections_share_the_budget_and_release_it() {
         let room = Room::new(10);
         let (mut first, mut second) = (Kept::within(&room), Kept::within(&room));
         first.add(0, b"123456");

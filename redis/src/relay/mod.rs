@@ -1,4 +1,4 @@
-//! What a relay between a client and a node has to know of a connection, so that the client notices nothing when the node ends.
+//! The connection state that a proxy tracks, so that it can transparently fail a client over to another node.
 
 mod frame;
 mod kept;

@@ -1,12 +1,12 @@
-//! Requests that wait until there is something to take, and have waited at another node before.
+//! Shortens the timeout of a blocking request that is replayed after it has already waited on another node.
 
 use crate::catalogue::table::{Id, Spec};
 use std::time::Duration;
 
-/// The shortest time to wait, in seconds: zero is for ever.
+/// The minimum timeout, in seconds. Zero would mean no timeout.
 const SECONDS_MIN: f64 = 0.001;
 
-/// The request, to wait for the rest of its time. `None`: it does not wait, or for ever.
+/// Returns the request with its timeout reduced by `waited`, or `None` if it does not block or has no timeout.
 pub(super) fn with_rest_of_time(request: &[u8], waited: Duration) -> Option<Vec<u8>> {
     let mut arguments = arguments(request)?;
     let spec = Spec::find(arguments.first()?).filter(|spec| spec.waits())?;
@@ -25,7 +25,7 @@ pub(super) fn with_rest_of_time(request: &[u8], waited: Duration) -> Option<Vec<
     (timeout > 0.0).then(|| encoded(&arguments))
 }
 
-/// Where the time is among the arguments of `XREAD` or `XREADGROUP`.
+/// Returns the index of the timeout among the arguments of `XREAD` or `XREADGROUP`.
 fn place_of_block(arguments: &[&[u8]]) -> Option<usize> {
     let mut place = 1;
     loop {
@@ -49,7 +49,7 @@ fn arguments(request: &[u8]) -> Option<Vec<&[u8]>> {
     (0..count).map(next).collect()
 }
 
-/// The number in the first line, behind its kind, and what follows.
+/// Returns the number that follows the type byte in the first line, and the input after that line.
 fn number(bytes: &[u8]) -> Option<(usize, &[u8])> {
     let end = bytes.iter().position(|byte| *byte == b'\n')?;
     let digits = std::str::from_utf8(bytes.get(1..end)?).ok()?;
@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_request_waits_for_the_rest_of_its_time() {
+    fn replayed_request_blocks_for_its_remaining_time() {
         for (before, after) in [
             ("BLPOP a b 20", Some("BLPOP a b 12.500")),
             ("blmove a b LEFT RIGHT 8.5", Some("blmove a b LEFT RIGHT 1.000")),

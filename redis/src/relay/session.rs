@@ -1,9 +1,9 @@
-//! What a client has asked a node and agreed with it, so that another node can go on where this one has ended.
+//! Tracks a client's unanswered requests and connection settings, so that the connection can fail over to another node.
 //!
-//! A node that stops in order answers all requests that it has read, and then closes the connection. So those without a reply were not
-//! carried out, and can be sent to the next node. Where a connection ends in another way, nobody knows: then only requests are sent again
-//! that change nothing. What the client has agreed before, such as a database, is agreed anew.
-//! Some connections cannot go on elsewhere: those that listen to channels, or are within a transaction.
+//! A node that shuts down gracefully answers every request that it has read, and then closes the connection. Unanswered requests
+//! were therefore not executed, and can be sent to the next node. If the connection ends in any other way, their outcome is
+//! unknown, and they are replayed only if they change nothing. Settings such as the selected database are replayed first. Some
+//! connections cannot fail over, such as those that have subscriptions or are inside a transaction.
 
 use super::frame::Frames;
 use super::kept::{Kept, Room};
@@ -14,67 +14,67 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Most bytes that are kept of what was agreed. A connection with more ends with its node.
+/// Maximum size of the recorded setup requests, in bytes. A connection that exceeds it cannot fail over.
 const AGREED_BYTES_MAX: usize = 64 << 10;
-/// What is looked at of each request, in bytes: more than the longest command with its subcommand.
+/// Number of bytes inspected at the start of each request. It exceeds the longest command name with its subcommand.
 const HEAD_BYTES: usize = 128;
-/// A node that is silent for so long is left, if another can be asked the same.
+/// How long a node may be unresponsive before the proxy leaves it, if the unanswered requests can be replayed.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
-/// The same if that cannot be asked twice: nodes answer earlier, with an error if need be.
+/// How long a node may be unresponsive if the requests cannot be replayed. A working node answers sooner, if only with an error.
 const LAST_SILENCE_MAX: Duration = Duration::from_secs(15);
 
-/// A connection of a client, as seen from between it and a node.
+/// A client connection, as seen by a proxy between the client and a node.
 #[derive(Debug)]
 pub struct Session {
     requests: Frames,
     replies: Frames,
-    /// How many requests were sent whole, and how many replies have come.
+    /// The number of complete requests sent, and of replies received.
     sent: u64,
     answered: u64,
-    /// Requests without a reply.
+    /// The unanswered requests.
     kept: Kept,
-    /// The beginning of the request under way.
+    /// The first bytes of the current request.
     head: Vec<u8>,
-    /// Requests by which the client has agreed something.
+    /// The setup requests that succeeded.
     agreed: Vec<Agreement>,
-    /// Those without a reply, with their numbers.
+    /// The unanswered setup requests, with their numbers.
     proposed: VecDeque<(u64, Agreement)>,
-    /// Numbers of the requests that began and ended the last transaction.
+    /// Numbers of the requests that started and ended the last transaction.
     transaction: Option<(u64, Option<u64>)>,
-    /// Whether MULTI has begun one that has not ended.
+    /// Whether a MULTI is open.
     queues: bool,
-    /// Requests from this number on change nothing.
+    /// All requests from this number on are safe to repeat.
     harmless_from: u64,
-    /// Requests from this number on are answered soon.
+    /// All requests from this number on are expected to be answered quickly.
     prompt_from: u64,
-    /// Number of the last request that was first in line when a connection broke.
+    /// Number of the oldest unanswered request when a connection last broke.
     broke_at: Option<u64>,
-    /// Since when the first request without a reply is the first.
+    /// When the oldest unanswered request became the oldest.
     first_since: Instant,
-    /// When the node was last heard, or what it has sent passed on.
+    /// When data was last received from the node, or forwarded to the client.
     heard: Instant,
-    /// Whether something is being passed on to the client.
+    /// Whether data is being forwarded to the client.
     passes_on: bool,
-    /// The connection is bound to its node for good.
+    /// Whether the connection is permanently pinned to its node, and so cannot fail over.
     bound: bool,
 }
 
-/// A request by which a client agrees something with a node.
+/// A setup request: one that changes a setting of the connection, such as `SELECT` or `AUTH`.
 #[derive(Debug)]
 struct Agreement {
-    /// A later one about the same takes its place.
+    /// Identifies the setting. A later request for the same setting replaces this one.
     about: Vec<u8>,
     request: Vec<u8>,
 }
 
-/// What a request does to its connection.
+/// The effect of a request on the state of its connection.
 enum Effect {
     None,
-    /// The client agrees something, about this.
+    /// It changes the setting with this name.
     Agrees(Vec<u8>),
-    /// A transaction begins. Whether by MULTI.
+    /// It starts a transaction. The flag is `true` for MULTI and `false` for WATCH.
     Begins(bool),
-    /// It ends. Whether by UNWATCH, which behind MULTI waits for EXEC.
+    /// It ends a transaction. The flag is `true` for UNWATCH, which after MULTI is only queued.
     Ends(bool),
     Binds,
 }
@@ -82,25 +82,26 @@ enum Effect {
 /// How the connection to a node has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum End {
-    /// The node has answered all that it has carried out.
+    /// Gracefully: the node has answered every request that it executed.
     InOrder,
-    /// It may have carried out more.
+    /// Abruptly: the node may have executed requests that it did not answer.
     Broken,
 }
 
-/// What becomes of a client whose node is gone.
+/// What to do with a client after its node has gone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Next {
-    /// Another node goes on, with the requests that have no reply.
+    /// Fail over, and replay the unanswered requests.
     GoOn,
-    /// Another node goes on, but those are too many to be kept: the client is told that they [were not carried out](Session::refuse).
+    /// Fail over, but the unanswered requests were too large to buffer, so tell the client that they [were not
+    /// executed](Session::refuse).
     Refuse,
-    /// Its connection ends, too.
+    /// Close the client's connection too.
     End,
 }
 
 impl Session {
-    /// One that shares room for its requests with others. `now`: when it begins.
+    /// Creates a session, starting at `now`, whose replay buffer draws on a shared budget.
     #[must_use]
     pub fn new(room: &Arc<Room>, now: Instant) -> Self {
         Self::with(Kept::within(room), now)
@@ -128,7 +129,7 @@ impl Session {
         }
     }
 
-    /// Takes note of bytes that the client sends.
+    /// Processes bytes that the client sends.
     pub fn note_requests(&mut self, mut bytes: &[u8], now: Instant) {
         if !self.is_waiting() {
             (self.first_since, self.heard) = (now, now);
@@ -165,13 +166,13 @@ impl Session {
                     .push_back((number, Agreement { about, request: request.unwrap_or_default().to_vec() }));
                 let all = self.agreed.iter().chain(self.proposed.iter().map(|(_, agreement)| agreement));
                 let bytes: usize = all.map(|agreement| agreement.request.len()).sum();
-                // What is agreed within a transaction comes into force with that.
+                // A setting that is changed inside a transaction takes effect only if that commits, which is not tracked.
                 let within = self.transaction.is_some_and(|(_, end)| end.is_none());
                 if bytes > AGREED_BYTES_MAX || !is_whole || within {
                     self.bind();
                 }
             }
-            // Several in a row are taken for one.
+            // Pipelined transactions are treated as one.
             Effect::Begins(by_multi) => {
                 self.queues |= by_multi;
                 let open = self.transaction.filter(|(_, end)| end.is_none_or(|end| end >= self.answered));
@@ -186,7 +187,7 @@ impl Session {
         }
     }
 
-    /// Takes note of bytes that the node sends. Returns how many of them are for the client, which is now told.
+    /// Processes bytes that the node sends. Returns how many of them the caller must now forward to the client.
     pub fn note_replies(&mut self, bytes: &[u8], now: Instant) -> usize {
         (self.heard, self.passes_on) = (now, true);
         let mut noted = 0;
@@ -203,7 +204,7 @@ impl Session {
             if !ended || self.replies.was_pushed() {
                 continue;
             }
-            // After a reply that no request has asked for, and after an error of the protocol, the node closes the connection for good.
+            // After an unsolicited reply or a protocol error, the node closes the connection deliberately, so do not fail over.
             if self.answered == self.sent || self.replies.was_last() {
                 self.bind();
                 break;
@@ -221,7 +222,7 @@ impl Session {
         bytes.len()
     }
 
-    /// Takes note that the client has taken them.
+    /// Records that the replies have been forwarded to the client.
     pub fn note_passed_on(&mut self, now: Instant) {
         (self.heard, self.passes_on) = (now, false);
     }
@@ -230,7 +231,7 @@ impl Session {
         *self = Self { bound: true, passes_on: self.passes_on, ..Self::with(Kept::default(), self.heard) };
     }
 
-    /// What becomes of the client after its node has ended.
+    /// Decides what to do with the client after the connection to its node has ended.
     pub fn after(&mut self, end: End) -> Next {
         let within =
             |(begin, end): (u64, Option<u64>)| begin < self.answered && end.is_none_or(|end| end >= self.answered);
@@ -238,7 +239,7 @@ impl Session {
             return Next::End;
         }
         if end == End::Broken && self.is_waiting() {
-            // A request that has broken two nodes shall not break all.
+            // A request that was in flight when two nodes failed must not get the chance to crash all of them.
             if !self.may_ask_again() {
                 return Next::End;
             }
@@ -247,13 +248,13 @@ impl Session {
         if self.kept.has(self.answered) { Next::GoOn } else { Next::Refuse }
     }
 
-    /// Whether all that has no reply can be asked again, though it may have been carried out.
+    /// Whether all unanswered requests can be replayed, even though they may have been executed.
     fn may_ask_again(&self) -> bool {
         self.harmless_from <= self.answered && self.broke_at != Some(self.answered)
     }
 
-    /// Takes whole requests without a reply for answered, since the client gets an error for each in the place of a node. Returns how many
-    /// there are; `None`: the connection cannot go on.
+    /// Marks all complete unanswered requests as answered, because the proxy sends the client an error for each. Returns their
+    /// number, or `None` if the connection cannot continue.
     pub fn refuse(&mut self) -> Option<usize> {
         if self.bound || self.replies.is_within() {
             return None;
@@ -271,7 +272,7 @@ impl Session {
         self.sent > self.answered
     }
 
-    /// Whether the client has had a reply to all that it has sent, and the node can serve another one.
+    /// Whether every request has been answered and forwarded, so that the node's connection can serve another client.
     #[must_use]
     pub fn is_settled(&self) -> bool {
         !self.bound
@@ -281,7 +282,7 @@ impl Session {
             && !self.replies.is_within()
     }
 
-    /// When the node has been silent for too long, or when to ask that again. `None`: it owes no reply.
+    /// Returns when the node counts as unresponsive, or when to check again. Returns `None` if no reply is outstanding.
     #[must_use]
     pub fn silent_at(&self, now: Instant) -> Option<Instant> {
         let is_silent = self.prompt_from <= self.answered && !self.passes_on;
@@ -290,14 +291,15 @@ impl Session {
         self.is_waiting().then(|| since + silence_max)
     }
 
-    /// Requests that the next node has to be sent first. Their replies are not for the client. A new session that takes note of both has
-    /// the same agreements, unless the node refuses one.
+    /// Returns the setup requests that must be sent to the next node first. Their replies must not be forwarded to the client. A
+    /// new session that processes these requests and replies ends up with the same settings, unless the node rejects one.
     #[must_use]
     pub fn agreements(&self) -> Vec<u8> {
         self.agreed.iter().flat_map(|agreement| &agreement.request).copied().collect()
     }
 
-    /// What it has to be sent then: requests without a reply, and what has come of the next. The first may have waited for a while.
+    /// Returns the bytes to send after the setup requests: the unanswered requests, and the received part of the next one. If the
+    /// first request blocks, its timeout is reduced by the time that it has already waited.
     pub fn unanswered(&mut self, now: Instant) -> Vec<u8> {
         self.heard = now;
         let (all, first) = (self.kept.all(), self.kept.first().unwrap_or_default());
@@ -309,16 +311,16 @@ impl Session {
     }
 }
 
-/// The command of a request, and what it does to its connection, by its beginning.
+/// Determines a request's command and its effect on the connection from its first bytes.
 fn classify(head: &[u8]) -> (Option<&'static Spec>, Effect) {
-    // After the number of words and the length of the first: `*2`, `$3`, `GET`, `$1`, …
+    // Skip the argument count and the length lines: `*2`, `$3`, `GET`, `$1`, …
     let mut words = head.split(|byte| *byte == b'\n').skip(2).step_by(2).map(<[u8]>::trim_ascii_end);
     let Some(name) = words.next() else { return (None, Effect::Binds) };
     let spec = Spec::find(name);
     (spec, spec.map_or(Effect::None, |spec| effect(spec, words)))
 }
 
-/// Whether a command has the same effect if it is carried out twice.
+/// Whether a command is safe to execute twice.
 fn is_harmless(spec: &Spec) -> bool {
     match spec.access {
         Access::None => spec.plan == Plan::Answer,
@@ -328,7 +330,7 @@ fn is_harmless(spec: &Spec) -> bool {
     }
 }
 
-/// Whether nodes answer a command within seconds, whatever it finds.
+/// Whether nodes answer a command within seconds, regardless of the data.
 fn is_prompt(spec: &Spec) -> bool {
     !spec.waits() && spec.access != Access::All && !matches!(spec.group, "scripting" | "transactions")
 }
@@ -337,15 +339,15 @@ fn effect<'a>(spec: &Spec, mut words: impl Iterator<Item = &'a [u8]>) -> Effect 
     let second = words.next().unwrap_or_default().to_ascii_lowercase();
     let about = |second: &[u8]| Effect::Agrees([spec.name.as_bytes(), b" ", second].concat());
     match spec.id {
-        // It asks, and agrees nothing.
+        // HELLO without arguments is a query, and changes no setting.
         Id::Hello if second.is_empty() => Effect::None,
-        // One that logs in as well is not taken back by one that does not.
+        // A HELLO with AUTH is recorded separately, because a later HELLO without AUTH does not undo the login.
         Id::Hello => about(&words.next().unwrap_or_default().to_ascii_lowercase()),
         Id::Auth | Id::Select => about(b""),
         Id::Annulus if second == b"consistency" => about(b""),
         Id::Client => match second.as_slice() {
             b"setname" | b"no-touch" | b"no-evict" => about(&second),
-            // The name and the version of a library.
+            // The library name and version are separate settings.
             b"setinfo" => about(&words.next().unwrap_or_default().to_ascii_lowercase()),
             b"tracking" | b"caching" | b"reply" => Effect::Binds,
             _ => Effect::None,

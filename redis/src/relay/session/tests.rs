@@ -27,7 +27,7 @@ impl Session {
     }
 }
 
-/// A connection on which these requests were sent, and so many bytes of replies came.
+/// Returns a session that has seen these requests and these reply bytes.
 fn after(requests: &[&str], replies: &str) -> Session {
     let mut session = new();
     let sent: String = requests.iter().map(|line| request(line)).collect();
@@ -37,7 +37,7 @@ fn after(requests: &[&str], replies: &str) -> Session {
 }
 
 #[test]
-fn requests_without_a_reply_are_sent_again() {
+fn unanswered_requests_are_replayed() {
     let mut session = after(&["GET a", "INCR b", "INCR c"], "$1\r\nx\r\n:1\r\n");
     session.requests(b"*1\r\n$4\r\nPI");
     assert!(session.can_go_on() && session.is_waiting());
@@ -50,7 +50,7 @@ fn requests_without_a_reply_are_sent_again() {
 }
 
 #[test]
-fn what_was_agreed_is_agreed_anew() {
+fn connection_settings_are_replayed() {
     let requests =
         ["HELLO 3", "SELECT 1", "CLIENT SETINFO lib-name a", "CLIENT SETINFO lib-ver 1", "SELECT 2", "GET a"];
     let mut session = after(&requests, "%1\r\n+proto\r\n:3\r\n+OK\r\n+OK\r\n+OK\r\n+OK\r\n_\r\n");
@@ -69,7 +69,7 @@ fn what_was_agreed_is_agreed_anew() {
 }
 
 #[test]
-fn nothing_is_agreed_that_has_no_answer_or_an_error() {
+fn unanswered_or_failed_setup_requests_are_not_recorded() {
     let mut session =
         after(&["SELECT 1", "SELECT 99", "HELLO", "SET a 1", "SELECT 2", "SET b 2"], "+OK\r\n-ERR\r\n*0\r\n");
     assert_eq!(session.agreements(), request("SELECT 1").into_bytes());
@@ -81,7 +81,7 @@ fn nothing_is_agreed_that_has_no_answer_or_an_error() {
 }
 
 #[test]
-fn a_transaction_goes_on_elsewhere_as_a_whole_or_not_at_all() {
+fn transaction_fails_over_as_a_whole_or_not_at_all() {
     let requests = ["WATCH a", "MULTI", "INCR a", "EXEC"];
     let replies = ["+OK\r\n", "+OK\r\n", "+QUEUED\r\n", "*1\r\n:1\r\n"];
     for answered in 0..=4 {
@@ -96,7 +96,7 @@ fn a_transaction_goes_on_elsewhere_as_a_whole_or_not_at_all() {
 }
 
 #[test]
-fn requests_can_be_refused_in_the_place_of_a_node() {
+fn proxy_can_reject_unanswered_requests() {
     let mut session = after(&["SELECT 1", "GET a", "GET b"], "+OK\r\n");
     session.requests(b"*1\r\n$4\r\nPI");
     assert_eq!(session.refuse(), Some(2));
@@ -109,7 +109,7 @@ fn requests_can_be_refused_in_the_place_of_a_node() {
 }
 
 #[test]
-fn some_connections_end_with_their_node() {
+fn pinned_connections_do_not_fail_over() {
     for line in ["SUBSCRIBE a", "CLIENT TRACKING on", "CLIENT REPLY off", "RESET", "PSUBSCRIBE a*"] {
         assert!(!after(&[line], "").can_go_on(), "{line}");
     }
@@ -120,7 +120,7 @@ fn some_connections_end_with_their_node() {
 }
 
 #[test]
-fn too_much_to_keep_is_refused_in_order() {
+fn requests_too_large_to_buffer_are_rejected_after_graceful_close() {
     let mut session = after(&["GET a", &format!("SET a {}", "x".repeat(ROOM_BYTES)), "GET b"], "_\r\n");
     assert_eq!(session.after(End::InOrder), Next::Refuse);
     assert_eq!(session.refuse(), Some(2));
@@ -131,7 +131,7 @@ fn too_much_to_keep_is_refused_in_order() {
     assert_eq!(session.refuse(), None, "a part of the request is gone");
 }
 
-/// Nobody knows then whether the node has carried out what it has not answered.
+/// After a broken connection, it is unknown whether the node executed the unanswered requests.
 #[test]
 fn after_a_broken_connection_only_reads_are_repeated_and_only_once() {
     assert_eq!(after(&["SET a 1"], "+OK\r\n").after(End::Broken), Next::GoOn, "nothing is under way");
@@ -147,7 +147,7 @@ fn after_a_broken_connection_only_reads_are_repeated_and_only_once() {
 }
 
 #[test]
-fn a_silent_node_is_left_soon_if_another_can_be_asked_the_same() {
+fn unresponsive_node_is_left_sooner_if_requests_can_be_replayed() {
     let silence_max = |requests: &[&str], replies| {
         let session = after(requests, replies);
         let began = session.heard;
@@ -167,7 +167,7 @@ fn a_silent_node_is_left_soon_if_another_can_be_asked_the_same() {
 }
 
 #[test]
-fn who_has_waited_at_one_node_waits_at_the_next_for_the_rest() {
+fn blocked_client_waits_only_its_remaining_time_after_failover() {
     let mut session = after(&["GET a", "BLPOP a 20", "GET b"], "_\r\n");
     let later = session.heard + Duration::from_secs(5);
     let expected = [request("BLPOP a 15.000"), request("GET b")].concat();
@@ -177,7 +177,7 @@ fn who_has_waited_at_one_node_waits_at_the_next_for_the_rest() {
 }
 
 #[test]
-fn who_is_killed_is_not_told_and_does_not_go_on() {
+fn killed_client_does_not_see_the_marker_or_fail_over() {
     for requests in [&["GET a"][..], &["GET a", "BLPOP a 0"]] {
         let mut session = after(requests, "");
         assert_eq!(session.note_replies(b"_\r\n-KILLED\r\n", session.heard), 3);
@@ -186,7 +186,7 @@ fn who_is_killed_is_not_told_and_does_not_go_on() {
 }
 
 #[test]
-fn an_error_of_the_protocol_is_the_last_reply() {
+fn protocol_error_prevents_failover() {
     let mut session = after(&["SET a 1", "GET b"], "-ERR Protocol error: invalid bulk length\r\n");
     assert_eq!(session.after(End::InOrder), Next::End);
 }
