@@ -1,4 +1,4 @@
-//! Accepting connections and, at the end, seeing them out.
+//! Accepts connections, and drains them at shutdown.
 
 use crate::clients::metrics::FrontMetrics;
 use crate::clients::{ClientIo, Ends};
@@ -28,22 +28,24 @@ use tokio_util::sync::CancellationToken;
 
 /// How long a client may take to read its last reply and to close the connection.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// When the server ends, it waits so long for the next request of a client, and closes behind the reply. Closed at any other moment, a
-/// connection may lose a request that is on its way.
+/// At shutdown, how long the server waits for a client's next request, so that it can close the connection right after the reply.
+/// Closing at any other moment could lose a request that is in transit.
 const NEXT_REQUEST_TIMEOUT: Duration = Duration::from_millis(200);
-/// How long a client may take to read its last replies when the server ends.
+/// How long a client may take to read its last replies at shutdown.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
-/// How soon a user that was changed is disconnected, and how often it is measured what clients do.
+/// Interval at which connections of revoked users are closed and traffic rates are sampled.
 const LOOK_PAUSE: Duration = Duration::from_secs(1);
-/// Most walks along the ring at once; each connection has one at most, and the others wait.
+/// Maximum number of concurrent keyspace scans. Each connection runs at most one, and any beyond this limit wait.
 const WALKS_MAX: usize = 16;
 
-/// Serves RESP on every connection that comes in with its ends, until `shutdown` is cancelled or `incoming` ends.
+/// Serves RESP on each connection from `incoming`, until `shutdown` is cancelled or `incoming` ends.
 ///
-/// At shutdown no further connection is accepted, and each closes behind its next reply. After a moment no further command is read;
-/// those that were received are carried out and answered, then the connections close; those that take longer than a request may take are cut. An error of
-/// `incoming` is logged and the next connection awaited: pausing when there are no file descriptors left is the
-/// listener's business.
+/// At shutdown the server stops accepting connections, and closes each one after its next reply. After a short wait it stops
+/// reading commands, executes and answers those already received, and closes the remaining connections. Connections that exceed
+/// the drain timeout are aborted.
+///
+/// Errors from `incoming` are logged and skipped. The listener is responsible for backing off when it runs out of file
+/// descriptors.
 pub async fn serve<I, IO>(
     incoming: I,
     store: Arc<dyn KeyValue>,
@@ -71,7 +73,7 @@ pub async fn serve<I, IO>(
         metrics,
         slots: SlotsCache::default(),
     });
-    // A request that was received may take as long as any; then its reply has to be taken.
+    // A received request gets the full request timeout, and the client then needs time to read the reply.
     let drain_timeout = server.store.limits().request_timeout + REPLY_TIMEOUT;
     let mut looks = tokio::time::interval(LOOK_PAUSE);
     looks.set_missed_tick_behavior(MissedTickBehavior::Skip);
@@ -112,7 +114,7 @@ pub async fn serve<I, IO>(
 fn accept<IO: ClientIo>(server: &Arc<Server>, connections: &mut JoinSet<()>, mut io: IO, ends: Ends) {
     let Some((permit, gives_way)) = server.metrics.limiter.take() else {
         server.metrics.turned_away.fetch_add(1, Relaxed);
-        // Connections that wait for their refusal are bounded too; beyond that they are just closed.
+        // The number of connections that are being rejected is bounded too. Beyond that, they are closed without a reply.
         if connections.len() < server.store.limits().connections_max.saturating_mul(2) {
             connections.spawn(close(io, b"-ERR max number of clients reached\r\n"));
         }
@@ -125,9 +127,9 @@ fn accept<IO: ClientIo>(server: &Arc<Server>, connections: &mut JoinSet<()>, mut
         server.metrics.connections.fetch_add(1, Relaxed);
         let open = OpenConnection(server.metrics.clone());
         match connection::serve(&mut io, &server, &entry.client).await {
-            // It is not to go on at another node.
+            // Tell the sidecar not to fail this connection over to another node.
             Ok(()) if entry.client.is_killed() && io.is_sidecar() => close(io, KILLED).await,
-            // With TLS, other proxies know this by an end without a word.
+            // Skip the TLS shutdown: other proxies recognize a killed connection by the missing `close_notify`.
             Ok(()) if entry.client.is_killed() => drop(io.flush().await),
             Ok(()) => close(io, b"").await,
             Err(error) => match error.get_ref().and_then(|reason| reason.downcast_ref::<Stall>()) {
@@ -142,8 +144,8 @@ fn accept<IO: ClientIo>(server: &Arc<Server>, connections: &mut JoinSet<()>, mut
     connections.spawn(Abortable::new(served, gives_way).map(drop));
 }
 
-/// Ends a connection with its last reply, and drops what comes until the client ends it, too. To close a socket that has something
-/// to read resets the connection, and the client may lose replies that it has not read.
+/// Sends the last reply, and discards input until the client closes the connection too. Closing a socket with unread input resets
+/// the connection, and the client could then lose replies that it has not read.
 async fn close<IO: ClientIo>(mut io: IO, last_reply: &[u8]) {
     let closing = async {
         io.write_all(last_reply).await?;
@@ -152,11 +154,11 @@ async fn close<IO: ClientIo>(mut io: IO, last_reply: &[u8]) {
         while io.read(&mut dropped).await? > 0 {}
         io::Result::Ok(())
     };
-    // The client may be gone already, which is no error of ours.
+    // The client may have disconnected already, which is not an error.
     let _ = tokio::time::timeout(CLOSE_TIMEOUT, closing).await;
 }
 
-/// Counts a connection as open until dropped, however it ends.
+/// Counts a connection as open until this guard is dropped, however the connection ends.
 struct OpenConnection(Arc<FrontMetrics>);
 
 impl Drop for OpenConnection {

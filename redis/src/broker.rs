@@ -1,8 +1,8 @@
-//! Publish and subscribe: messages to the subscribers at this node.
+//! Pub/sub: delivers messages to the subscribers on this node.
 //!
-//! A message goes to every node and from there to the connections that have subscribed to its channel or to a pattern
-//! that matches it: once at most, and to whom is connected at that moment. Each connection has a mailbox with a bound; one
-//! that is full is given up, and its connection ends, as in Redis.
+//! A message is sent to every node, which delivers it to the connections that are subscribed to its channel or to a matching
+//! pattern. Delivery is at most once, and only to clients that are connected at that moment. Each connection has a bounded
+//! mailbox. If it overflows, the connection is closed, as in Redis.
 
 pub mod events;
 
@@ -20,55 +20,55 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// Where a client is told which copies other connections of it are to forget: a key in each message, or nothing for all.
+/// The channel for redirected client-side caching invalidations. The payload is one key, or empty to invalidate all keys.
 pub(crate) const FORGET: &[u8] = b"__redis__:invalidate";
 
-/// What a message takes in a mailbox besides its bytes.
+/// Memory overhead of a message in a mailbox, in bytes.
 const MESSAGE_BYTES: usize = 64;
 /// An empty mailbox retains capacity for at most this many messages.
 const RETAINED_MESSAGES_MAX: usize = 64;
 
-/// A message to subscribers.
+/// A pub/sub message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Message {
-    /// Where it is published.
+    /// The channel that it is published to.
     pub channel: Bytes,
-    /// What it says.
+    /// The message body.
     pub payload: Bytes,
-    /// Whether the channel is one of a shard: those have subscribers of their own, and no patterns.
+    /// Whether the channel is a shard channel. Shard channels have separate subscribers, and match no patterns.
     pub sharded: bool,
 }
 
 /// Kind of a subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Subscription {
-    /// To a channel.
+    /// A channel (`SUBSCRIBE`).
     Channel,
-    /// To all channels that match a pattern.
+    /// All channels that match a pattern (`PSUBSCRIBE`).
     Pattern,
-    /// To the channel of a shard.
+    /// A shard channel (`SSUBSCRIBE`).
     ShardChannel,
 }
 
-/// Which names are asked about.
+/// Selects channels or patterns in a query for subscribers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Names {
-    /// These.
+    /// Exactly these names.
     These(Vec<Bytes>),
-    /// All that match a pattern.
+    /// All names that match a pattern.
     Matching(Bytes),
 }
 
-/// A message, and why it was delivered.
+/// A message, with the subscription that it matched.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Delivery {
-    /// What was published.
+    /// The published message.
     pub message: Message,
-    /// The pattern that it matches; `None`: its channel was subscribed to.
+    /// The pattern that matched, or `None` for a subscription to the channel itself.
     pub pattern: Option<Bytes>,
 }
 
-/// Messages for one connection.
+/// The bounded queue of messages for one connection.
 #[derive(Debug)]
 pub struct Mailbox {
     messages: Mutex<VecDeque<Delivery>>,
@@ -79,24 +79,24 @@ pub struct Mailbox {
 }
 
 impl Mailbox {
-    /// An empty one with room for so many bytes.
+    /// Creates an empty mailbox with a capacity of `bytes_max` bytes.
     #[must_use]
     pub fn new(bytes_max: usize) -> Self {
         let (messages, bytes, full) = (Mutex::default(), AtomicUsize::new(0), AtomicBool::new(false));
         Self { messages, bytes, bytes_max, full, waker: AtomicWaker::new() }
     }
 
-    /// Has this woken by the next message, and when the connection is to end.
+    /// Registers a waker that is woken by the next message, or when the connection has to close.
     pub fn register(&self, waker: &Waker) {
         self.waker.register(waker);
     }
 
-    /// Wakes the connection that it belongs to.
+    /// Wakes the connection that owns this mailbox.
     pub(crate) fn wake(&self) {
         self.waker.wake();
     }
 
-    /// The message that came first.
+    /// Removes and returns the oldest message.
     pub fn take(&self) -> Option<Delivery> {
         let mut messages = self.messages.lock();
         let delivery = messages.pop_front()?;
@@ -107,7 +107,7 @@ impl Mailbox {
         Some(delivery)
     }
 
-    /// Drops all messages but those that are wanted.
+    /// Drops the messages for which `is_wanted` returns `false`.
     pub(crate) fn retain(&self, is_wanted: impl Fn(&Delivery) -> bool) {
         self.messages.lock().retain(|delivery| {
             let stays = is_wanted(delivery);
@@ -118,19 +118,19 @@ impl Mailbox {
         });
     }
 
-    /// Bytes of what is in it.
+    /// Returns the size of the queued messages, in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.bytes.load(SeqCst)
     }
 
-    /// Whether a message found no room; there is a gap then.
+    /// Whether the mailbox has overflowed, which means that messages were lost.
     #[must_use]
     pub fn is_full(&self) -> bool {
         self.full.load(SeqCst)
     }
 
-    /// Adds a message, or gives the mailbox up if there is no room.
+    /// Queues a message. If it does not fit, marks the mailbox as overflowed and drops this and all later messages.
     pub(crate) fn put(&self, delivery: Delivery) {
         let bytes = size(&delivery);
         let mut messages = self.messages.lock();
@@ -152,24 +152,25 @@ fn size(delivery: &Delivery) -> usize {
 
 type Listeners = HashMap<Bytes, Vec<Arc<Mailbox>>>;
 
-/// One who keeps copies of keys, whoever has read them.
+/// A client with broadcast tracking (`CLIENT TRACKING ON BCAST`), which is notified of changed keys whether or not it has read
+/// them.
 #[derive(Debug)]
 struct Keeper {
-    /// How those keys begin; none: they are all.
+    /// Prefixes of the tracked keys. If empty, all keys are tracked.
     prefixes: Vec<Bytes>,
-    /// Gone with the connection.
+    /// Dropped when the connection closes.
     mailbox: Weak<Mailbox>,
 }
 
-/// How long it is known after its last connection has ended that a client asks all nodes.
+/// How long an address is remembered as a cluster client after its last connection has closed.
 const KNOWN_FOR: Duration = Duration::from_secs(600);
-/// Most of them.
+/// Maximum number of remembered cluster client addresses.
 const KNOWN_MAX: usize = 10_000;
 
-/// Who listens to what at this node.
+/// The subscriptions on this node.
 #[derive(Debug, Default)]
 pub struct Broker {
-    /// Addresses of clients that have asked this node for all others, and when one last had a connection.
+    /// Addresses of clients that have requested the cluster topology from this node, and when each last had a connection.
     cluster_clients: Mutex<HashMap<IpAddr, Instant>>,
     keepers: RwLock<Vec<Keeper>>,
     more_keepers: Notify,
@@ -177,7 +178,7 @@ pub struct Broker {
     patterns: RwLock<Listeners>,
     shard_channels: RwLock<Listeners>,
     own_listeners: Mutex<OwnListeners>,
-    /// Clients of all nodes that listen to events of keys.
+    /// The keyspace event subscriptions of all nodes.
     pub events: Listening,
 }
 
@@ -190,7 +191,7 @@ impl Broker {
         }
     }
 
-    /// From now on the mailbox gets what is published there. To be called once for each name.
+    /// Subscribes the mailbox to a channel or pattern. Call it only once for each mailbox and name.
     pub fn subscribe(&self, subscription: Subscription, name: Bytes, mailbox: &Arc<Mailbox>) {
         if hears_commands(subscription, &name) {
             self.own_listeners.lock().add(subscription == Subscription::Pattern, name.clone());
@@ -198,7 +199,7 @@ impl Broker {
         self.listeners(subscription).write().entry(name).or_default().push(mailbox.clone());
     }
 
-    /// From now on it does not.
+    /// Unsubscribes the mailbox from a channel or pattern.
     pub fn unsubscribe(&self, subscription: Subscription, name: &Bytes, mailbox: &Arc<Mailbox>) {
         if hears_commands(subscription, name) {
             self.own_listeners.lock().remove(subscription == Subscription::Pattern, name);
@@ -212,18 +213,18 @@ impl Broker {
         }
     }
 
-    /// Which events of keys that commands cause the clients of this node want to hear.
+    /// Returns this node's subscriptions to keyspace events that are caused by commands.
     #[must_use]
     pub fn wanted_events(&self) -> Wanted {
         self.own_listeners.lock().wanted()
     }
 
-    /// Delivers a message to the subscribers at this node. Returns how many got it.
+    /// Delivers a message to the subscribers on this node, and returns the number of deliveries.
     pub fn deliver(&self, message: &Message) -> u64 {
         let (mut delivered, mut kept) = (0, None);
         let mut put = |mailboxes: &[Arc<Mailbox>], pattern: Option<&Bytes>| {
             for mailbox in mailboxes {
-                // A slice of what was read would keep all of it until the slowest subscriber has taken the message.
+                // A slice would retain the whole read buffer until the slowest subscriber has read the message.
                 let message = kept.get_or_insert_with(|| Message {
                     channel: Bytes::copy_from_slice(&message.channel),
                     payload: Bytes::copy_from_slice(&message.payload),
@@ -246,7 +247,7 @@ impl Broker {
         delivered
     }
 
-    /// Delivers a message to one of those who have subscribed to its channel at this node, if this is one.
+    /// Delivers a message to one mailbox, if it is subscribed to the message's channel.
     pub(crate) fn deliver_to(&self, mailbox: &Arc<Mailbox>, message: Message) {
         let channels = self.channels.read();
         let listeners = channels.get(&message.channel).map_or(&[][..], Vec::as_slice);
@@ -255,7 +256,8 @@ impl Broker {
         }
     }
 
-    /// From now on the mailbox gets a message for each key that changes and begins with one of these; of all, if there is none.
+    /// Enables broadcast tracking: the mailbox gets a message for each changed key that has one of the prefixes, or for every
+    /// changed key if there are no prefixes.
     pub fn tell_of_changes(&self, prefixes: &[Bytes], mailbox: &Arc<Mailbox>) {
         let keeper = Keeper { prefixes: prefixes.to_vec(), mailbox: Arc::downgrade(mailbox) };
         let mut keepers = self.keepers.write();
@@ -265,18 +267,18 @@ impl Broker {
         self.more_keepers.notify_one();
     }
 
-    /// Whether any client here keeps copies of keys, whoever has read them.
+    /// Whether any client of this node uses broadcast tracking.
     #[must_use]
     pub fn has_keepers(&self) -> bool {
         self.keepers.read().iter().any(|keeper| keeper.mailbox.strong_count() > 0)
     }
 
-    /// Returns once there is one more of them.
+    /// Waits until another client enables broadcast tracking.
     pub async fn next_keeper(&self) {
         self.more_keepers.notified().await;
     }
 
-    /// Tells them that a key has changed. `None`: any key may have.
+    /// Sends an invalidation for a changed key to the clients with broadcast tracking. `None` invalidates all keys.
     pub fn changed(&self, key: Option<&Bytes>) {
         let is_kept = |prefixes: &[Bytes]| match key {
             Some(key) => prefixes.is_empty() || prefixes.iter().any(|prefix| key.starts_with(prefix)),
@@ -290,7 +292,8 @@ impl Broker {
         }
     }
 
-    /// A client has asked for all nodes: what it wants to know of the cluster, it asks each of them, and adds up.
+    /// Records that a client has requested the cluster topology. Such a client gets cluster-wide figures by querying every node
+    /// and adding up the results.
     pub(crate) fn note_cluster_client(&self, address: IpAddr) {
         let mut known = self.cluster_clients.lock();
         if known.len() < KNOWN_MAX {
@@ -298,7 +301,8 @@ impl Broker {
         }
     }
 
-    /// Forgets those that have had no connection for long. `addresses`: of all that have one.
+    /// Forgets cluster clients that have had no connection for a long time. `addresses` returns the addresses of all open
+    /// connections.
     pub(crate) fn forget_cluster_clients(&self, addresses: impl Fn() -> Vec<IpAddr>) {
         let mut known = self.cluster_clients.lock();
         if !known.is_empty() {
@@ -311,13 +315,13 @@ impl Broker {
         }
     }
 
-    /// Whether a client has asked this node for all others.
+    /// Whether a client at this address has requested the cluster topology from this node.
     #[must_use]
     pub fn is_cluster_client(&self, address: IpAddr) -> bool {
         self.cluster_clients.lock().contains_key(&address)
     }
 
-    /// Names with subscribers at this node, and how many each has.
+    /// Returns the channels or patterns that have subscribers on this node, each with its number of subscribers.
     #[must_use]
     pub fn subscribers(&self, subscription: Subscription, names: &Names) -> Vec<(Bytes, u64)> {
         let listeners = self.listeners(subscription).read();
@@ -344,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_come_in_order_to_those_who_listen() {
+    fn messages_are_delivered_to_subscribers_in_order() {
         let (broker, mailbox) = (Broker::default(), Arc::new(Mailbox::new(1000)));
         let deliver = |message: Message| broker.deliver(&message);
         assert_eq!(deliver(message("news", "0", false)), 0);
@@ -364,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_that_waits_keeps_nothing_else_of_what_was_read() {
+    fn queued_message_does_not_retain_the_read_buffer() {
         let (broker, mailbox) = (Broker::default(), Arc::new(Mailbox::new(1000)));
         broker.subscribe(Subscription::Channel, Bytes::from("a"), &mailbox);
         let read = Bytes::from(b"a message and what came with it".to_vec());
@@ -374,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mailbox_that_is_not_emptied_is_given_up() {
+    fn mailbox_overflows_if_it_is_not_read() {
         let (broker, mailbox) = (Broker::default(), Arc::new(Mailbox::new(150)));
         broker.subscribe(Subscription::Channel, Bytes::from("a"), &mailbox);
         for _ in 0..3 {

@@ -1,26 +1,27 @@
-//! What a node is told when it starts.
+//! The startup configuration of a node.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Bounds of everything that could grow. Every queue, buffer and request of a node is under one of these.
+/// Limits on everything that could grow. Every queue, buffer and request of a node is bounded by one of these.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Longest key, in bytes.
+    /// Maximum key length, in bytes.
     pub key_bytes_max: usize,
-    /// Longest value, in bytes.
+    /// Maximum value length, in bytes.
     pub value_bytes_max: usize,
-    /// Largest collection in bytes where each is kept whole, as rings of the first level do.
+    /// Maximum size of a collection that is stored as a single object, as at data level 1, in bytes.
     pub collection_bytes_max: usize,
-    /// Most concurrent values of one key.
+    /// Maximum number of concurrent values (siblings) of one key.
     pub siblings_max: usize,
-    /// Most client connections, of the RESP and gRPC ports together. One more closes the oldest that has not logged in.
+    /// Maximum number of client connections on the RESP and gRPC ports together. At the limit, a new connection replaces the
+    /// oldest unauthenticated one.
     pub connections_max: usize,
-    /// Most connections of the HTTP port. One more closes the oldest.
+    /// Maximum number of connections on the HTTP port. At the limit, a new connection replaces the oldest one.
     pub http_connections_max: usize,
-    /// Most bytes of requests read and not yet answered, for one RESP connection.
+    /// Maximum size of the received but unanswered requests of one RESP connection, in bytes.
     pub connection_request_bytes_max: usize,
-    /// Most bytes of replies not yet taken by one RESP connection's client.
+    /// Maximum size of the unread replies of one RESP connection, in bytes.
     pub connection_reply_bytes_max: usize,
     /// Maximum memory for the requests, replies, transactions and subscriptions of all RESP and gRPC clients together, in bytes.
     pub client_bytes_max: usize,
@@ -29,65 +30,65 @@ pub struct Limits {
     /// How long a client may take to log in, and a RESP client to complete a request, to read replies, or to continue a transaction of more
     /// than 16 KiB. Each 16 KiB that it sends or reads restarts the timer.
     pub stalled_client_timeout: Duration,
-    /// Most arguments of one RESP command.
+    /// Maximum number of arguments of one RESP command.
     pub command_arguments_max: usize,
-    /// Most bytes of writes waiting for the committer.
+    /// Maximum size of the writes that are queued for the committer, in bytes.
     pub commit_queue_bytes_max: usize,
-    /// Memory for objects read or written of late, in bytes.
+    /// Size of the cache of recently read or written objects, in bytes.
     pub object_cache_bytes_max: usize,
-    /// Most bytes of requests that other nodes have yet to answer, all together.
+    /// Maximum total size of the outstanding requests to all peers, in bytes.
     pub peer_queue_bytes_max: usize,
-    /// Most requests queued for or unanswered by one peer.
+    /// Maximum number of queued or outstanding requests to one peer.
     pub peer_requests_max: usize,
-    /// Most bytes of hints held for other members.
+    /// Maximum size of the hints that are stored for other members, in bytes.
     pub hint_bytes_max: u64,
-    /// Writes are refused when the disk has less than this left, in bytes.
+    /// Writes are rejected when the disk has less free space than this, in bytes.
     pub disk_reserve_bytes: u64,
-    /// Pause between two looks at whose hints are to be delivered.
+    /// Interval between checks for hints that can be delivered.
     pub hint_pause: Duration,
-    /// Pause between two rounds of anti-entropy.
+    /// Interval between rounds of anti-entropy.
     pub repair_pause: Duration,
-    /// Least pause between two rounds of collecting what is dead; longer after those that took long.
+    /// Minimum interval between rounds of garbage collection of deleted and expired keys. It is longer after a slow round.
     pub collect_pause: Duration,
-    /// Most actors that an object notes though nothing is left of their writes, before what is needless of it is removed. All holders
-    /// but one keep one each, and there are 15 at most.
+    /// When an object has more obsolete version-vector entries than this, the unneeded ones are pruned. Up to 15 always remain:
+    /// one for each replica except one.
     pub notes_max: usize,
-    /// How long a client's request may take before it is answered with an error.
+    /// How long a client request may take before it fails with an error.
     pub request_timeout: Duration,
-    /// How long one replica may take before another is asked in its place.
+    /// How long to wait for a replica before querying another one instead.
     pub replica_timeout: Duration,
     /// Whether the node holds and grants read leases. Without them, no read depends on the rates of clocks.
     pub read_leases: bool,
-    /// Who may do what, and how RESP is served.
+    /// Access control and RESP settings.
     pub redis: RedisSettings,
 }
 
-/// Settings of the ports for clients.
+/// Settings of the client ports.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RedisSettings {
-    /// File of the users who may connect, in the format of a Redis ACL file; `None`: everyone may do everything.
+    /// The users who may connect, as a Redis ACL file. With `None`, all clients have all permissions.
     pub acl_file: Option<PathBuf>,
-    /// File of the users that the operator gives beside those of the ACL file; it need not be there yet.
+    /// A file of users that the operator provides in addition to those of the ACL file. It need not exist yet.
     pub given_users: Option<PathBuf>,
-    /// File of the public keys by which tokens of Kubernetes' `ServiceAccounts` are passwords; it need not be there yet.
+    /// A file of public keys that verify Kubernetes `ServiceAccount` tokens used as passwords. It need not exist yet.
     pub token_keys: Option<PathBuf>,
-    /// Whether clients that do not log in may do everything, though there are users.
+    /// Whether unauthenticated clients have all permissions even though users are configured.
     pub login_optional: bool,
     /// How transactions over several hash slots execute. `None`: atomically if the ring was created at data level 5 or later.
     pub cross_slot_transactions: Option<CrossSlotTransactions>,
-    /// Whether clients may or must speak TLS, over gRPC too.
+    /// Whether clients may or must use TLS, for both RESP and gRPC.
     pub tls: ClientTls,
 }
 
 /// Whether clients use TLS. The ports are the same with and without it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ClientTls {
-    /// They cannot: the node has no certificate.
+    /// TLS is unavailable, because the node has no certificate.
     #[default]
     None,
-    /// They may.
+    /// Clients may use TLS.
     Optional,
-    /// They must.
+    /// Clients must use TLS.
     Required,
 }
 
@@ -98,14 +99,14 @@ pub enum CrossSlotTransactions {
     Atomic,
     /// EXEC executes slot by slot. At data level 5, it is atomic after WATCH.
     Batch,
-    /// Refuse them with `CROSSSLOT`, as Redis Cluster does.
+    /// Transactions over several hash slots fail with `CROSSSLOT`, as in Redis Cluster.
     Refuse,
 }
 
 impl Default for Limits {
     fn default() -> Self {
         Self {
-            // The engine takes keys below 64 KiB; a hint's has 24 bytes more than the key it is for.
+            // The engine accepts keys below 64 KiB, and the key of a hint is 24 bytes longer than the original key.
             key_bytes_max: (64 << 10) - 1 - 24,
             value_bytes_max: 8 << 20,
             collection_bytes_max: 1 << 20,

@@ -1,15 +1,15 @@
-//! The databases that SELECT chooses, as a part of the keys that are stored.
+//! The databases that `SELECT` chooses from, encoded in the stored keys.
 //!
-//! Keys of database 0 are stored as they are, so nothing changes for whoever knows no other. Those of the others have
-//! [`MARK`] and the database before them, and stay in the hash slot that a client expects, so that what shares a hash tag
-//! can be changed together in any database.
+//! Keys of database 0 are stored unchanged, so clients that use no other database are unaffected. Keys of other databases are
+//! prefixed with [`MARK`] and the database number. They stay in the hash slot that a client expects, so that keys with the same
+//! hash tag can be changed together in any database.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use dynamo::token::hash_tag;
 
-/// What keys of other databases than 0 begin with, and those of database 0 that begin so by themselves.
+/// The prefix of stored keys in databases other than 0. It also escapes keys of database 0 that happen to start with it.
 const MARK: [u8; 4] = [0xff, 0xdb, 0x00, 0xdb];
-/// The byte behind the mark says the database, and with this bit that the key is in braces.
+/// The byte after the mark is the database number. This bit in it means that the key is wrapped in braces.
 const IN_BRACES: u8 = 0x80;
 
 /// A database.
@@ -17,52 +17,52 @@ const IN_BRACES: u8 = 0x80;
 pub struct Database(u8);
 
 impl Database {
-    /// How many a client can choose, as in Redis.
+    /// Number of databases that clients can select, as in Redis.
     pub const COUNT: u8 = 16;
-    /// Scripts that nodes know are kept there, where no client comes.
+    /// The internal database for scripts, invisible to clients.
     pub const OF_SCRIPTS: Self = Self(Self::COUNT);
-    /// Pages of large collections are kept there, where no client comes either.
+    /// The internal database for the pages of large collections, invisible to clients.
     pub const OF_PAGES: Self = Self(Self::COUNT + 1);
-    /// The same for what is on its way from one hash slot to another.
+    /// The internal database for data in transit between hash slots, invisible to clients.
     pub const OF_TRANSFERS: Self = Self(Self::COUNT + 2);
 
-    /// All of them, in the order of their numbers.
+    /// Returns all databases, including the internal ones, in numeric order.
     pub fn all() -> impl Iterator<Item = Self> {
         (0..=Self::OF_TRANSFERS.0).map(Self)
     }
 
-    /// The database of a number; `None`: there is none.
+    /// Returns the client database with this number, or `None` if the number is out of range.
     #[must_use]
     pub fn numbered(number: impl TryInto<u8>) -> Option<Self> {
         number.try_into().ok().filter(|&number| number < Self::COUNT).map(Self)
     }
 
-    /// Whether clients can choose it.
+    /// Whether clients can select this database.
     #[must_use]
     pub fn is_of_clients(self) -> bool {
         self.0 < Self::COUNT
     }
 
-    /// The database of a key that is stored so.
+    /// Returns the database of a stored key.
     #[must_use]
     pub fn of(stored: &[u8]) -> Self {
         stored.strip_prefix(&MARK).and_then(<[u8]>::first).map_or(Self(0), |byte| Self(byte & !IN_BRACES))
     }
 
-    /// Its number.
+    /// Returns the database number.
     #[must_use]
     pub fn number(self) -> u8 {
         self.0
     }
 
-    /// What a key of it is stored as.
+    /// Returns the stored form of a key in this database.
     #[must_use]
     pub fn stored(self, key: &Bytes) -> Bytes {
         if self.0 == 0 && !key.starts_with(&MARK) {
             return key.clone();
         }
-        // A key without a hash tag becomes one, which leaves it in its slot. One with a closing brace cannot, and has its
-        // slot for itself.
+        // A key without a hash tag is wrapped in braces, which keeps it in its slot. That is impossible if it contains a closing
+        // brace, so such a key gets an unrelated slot.
         let braces = hash_tag(key).is_none() && !key.is_empty() && !key.contains(&b'}');
         let mut stored = BytesMut::with_capacity(key.len() + MARK.len() + 3);
         stored.put_slice(&MARK);
@@ -77,7 +77,7 @@ impl Database {
         stored.freeze()
     }
 
-    /// The database and the key in it that are stored so.
+    /// Decodes a stored key into its database and the client's key.
     #[must_use]
     pub fn of_stored(stored: &Bytes) -> (Self, Bytes) {
         match stored.strip_prefix(&MARK).and_then(<[u8]>::first) {
@@ -91,7 +91,7 @@ impl Database {
     }
 }
 
-/// Whether a key that is stored so is of another database than 0.
+/// Whether a stored key belongs to a database other than 0.
 #[must_use]
 pub fn is_of_another(stored: &[u8]) -> bool {
     stored.starts_with(&MARK)
@@ -103,7 +103,7 @@ mod tests {
     use dynamo::token::slot;
 
     #[test]
-    fn a_key_comes_back_and_keeps_its_slot() {
+    fn stored_key_round_trips_and_keeps_its_slot() {
         let marked = [&MARK[..], b"x"].concat();
         for key in [&b"foo"[..], b"", b"{foo}bar", b"a{b", b"{}x", b"}", b"a}b{c}", &marked, &MARK] {
             let key = Bytes::copy_from_slice(key);
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn no_stored_key_is_a_panic() {
+    fn decoding_a_truncated_key_does_not_panic() {
         for end in 0..4 {
             let mut stored = [&MARK[..], &[IN_BRACES, b'{', b'}']].concat();
             stored.truncate(MARK.len() + end);

@@ -1,4 +1,4 @@
-//! Bytes from anyone to everything that reads what clients send, to files of other servers, and to the file of users.
+//! Fuzz tests for the parsers of untrusted input: client requests, RDB files from other servers, and the ACL file.
 
 use crate::commands::sets::PartScan;
 use crate::config::Limits;
@@ -19,10 +19,10 @@ fn limits() -> Limits {
     }
 }
 
-/// Longest line that has no end yet.
+/// Maximum length of an unterminated line.
 const LINE_BYTES_MAX: usize = 64 << 10;
 
-/// What a parser makes of a stream that comes in these reads, in a bounded room.
+/// Parses a stream that arrives in these reads, and checks that memory use stays bounded.
 fn parse(reads: &[&[u8]], authenticated: bool) -> (Vec<Request>, Option<ProtocolError>) {
     let mut parser = RequestParser::new(&limits());
     parser.authenticated = authenticated;
@@ -31,7 +31,7 @@ fn parse(reads: &[&[u8]], authenticated: bool) -> (Vec<Request>, Option<Protocol
     for read in reads {
         input.extend_from_slice(read);
         loop {
-            // Places of arguments, and the words of one line.
+            // Allows for the argument ranges, and for the words of one inline command.
             let room = 64 * input.len() + 4096;
             match within(room, || parser.next(&mut input)) {
                 Ok(Some(request)) => requests.push(request),
@@ -70,7 +70,7 @@ fn command(noise: &mut Noise) -> Vec<u8> {
     bytes
 }
 
-/// Small requests that ask for much.
+/// Small requests that announce huge sizes.
 const BOMBS: [&[u8]; 12] = [
     b"*1048576\r\n",
     b"*200\r\n$0\r\n\r\n$0\r\n",
@@ -87,7 +87,7 @@ const BOMBS: [&[u8]; 12] = [
 ];
 
 #[test]
-fn any_split_of_any_stream_is_understood_alike_and_in_little_room() {
+fn any_split_of_any_stream_parses_identically_in_bounded_memory() {
     fuzz("requests", |noise| {
         let good: Vec<u8> = (0..1 + noise.below(5)).flat_map(|_| command(noise)).collect();
         let mut bytes = match noise.below(4) {
@@ -119,7 +119,7 @@ fn any_split_of_any_stream_is_understood_alike_and_in_little_room() {
     });
 }
 
-/// The same by trying everything. Exponential: for short patterns only.
+/// A brute-force reference for glob matching. It takes exponential time, so use it only for short patterns.
 fn naive(pattern: &[u8], text: &[u8]) -> bool {
     match (pattern, text) {
         ([], []) => true,
@@ -131,7 +131,7 @@ fn naive(pattern: &[u8], text: &[u8]) -> bool {
 }
 
 #[test]
-fn arguments_survive_anything() {
+fn argument_parsers_survive_any_input() {
     fuzz("patterns, numbers, cursors", |noise| {
         let some = |noise: &mut Noise, from: &[u8]| -> Vec<u8> {
             (0..noise.below(12)).map(|_| *noise.pick(from)).collect()
@@ -157,10 +157,10 @@ fn arguments_survive_anything() {
 }
 
 #[test]
-fn files_of_users_survive_anything() {
+fn acl_file_parser_survives_any_input() {
     let good = "user default off\nuser app on >secret ~app:* +@all -@dangerous\n# about\n\
                 user reader on #9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08 allkeys +@read +get\n";
-    // The first use builds the table of categories, which no input pays for.
+    // The first call builds the table of categories, which must not count towards the memory bound of an input.
     acl_file::parse(good).unwrap();
     fuzz("files of users", |noise| {
         let text = damaged_text(noise, good, "user x on nopass ~* &* -@ é +é");
@@ -172,7 +172,7 @@ fn files_of_users_survive_anything() {
 }
 
 #[test]
-fn files_of_other_servers_survive_anything() {
+fn rdb_parser_survives_any_input() {
     let text = |text: &'static str| Bytes::from_static(text.as_bytes());
     let names = ["a", "b", "12", "-70000", "a member"].map(text);
     let pairs = names.iter().cloned().zip(names.iter().rev().cloned());
@@ -198,7 +198,7 @@ fn files_of_other_servers_survive_anything() {
             piece.push(0, b"key", value, (noise.one_in(3)).then_some(5));
             let at = bytes.len();
             bytes.extend(piece.into_bytes());
-            // The same bytes as if they were of another type.
+            // Label the value's bytes with a random type.
             if noise.one_in(2) {
                 bytes.truncate(at);
                 let dumped = dump(value);
@@ -209,7 +209,7 @@ fn files_of_other_servers_survive_anything() {
         }
         bytes.extend([0xff, 0, 0, 0, 0, 0, 0, 0, 0]);
         let bytes = damaged(noise, &bytes, b"\x81\xff\xff\xff\xff\xff\xff\xff\xff\xc3\x02\xfa\x16\x13\x1b");
-        // Registers of a HyperLogLog take more than their runs.
+        // The registers of a `HyperLogLog` use more memory than their run-length encoding.
         let room = 1024 * bytes.len() + (256 << 10);
         within(room, || {
             let Ok(mut file) = File::open(&bytes[..]) else { return };

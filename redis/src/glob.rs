@@ -1,12 +1,12 @@
-//! Patterns of keys and channels, as Redis has them.
+//! Redis glob patterns for keys and channels.
 
-/// Whether the whole text matches: `*`, `?`, `[abc]`, `[a-z]`, `[^a]` and `\` before a character that stands for itself.
+/// Whether the whole text matches the pattern. Supports `*`, `?`, `[abc]`, `[a-z]`, `[^a]`, and `\` to escape a character.
 ///
-/// Takes time in proportion to the product of both lengths at worst: a `*` that failed is never tried again.
+/// The worst-case time is proportional to the product of both lengths, because only the last `*` is ever backtracked to.
 #[must_use]
 pub fn matches(pattern: &[u8], text: &[u8]) -> bool {
     let (mut at, mut from) = (0, 0);
-    // Where to go on when what follows the last star does not fit: behind the star, one byte further in the text.
+    // Where to resume after a mismatch: in the pattern after the last star, and one byte further in the text.
     let mut star: Option<(usize, usize)> = None;
     while from < text.len() {
         if pattern.get(at) == Some(&b'*') {
@@ -26,7 +26,7 @@ pub fn matches(pattern: &[u8], text: &[u8]) -> bool {
     pattern[at..].iter().all(|&byte| byte == b'*')
 }
 
-/// How much of the pattern stands for this byte; `None`: it does not match.
+/// Returns the length of the pattern's first element if it matches `byte`, or else `None`.
 fn one(pattern: &[u8], byte: u8) -> Option<usize> {
     match pattern {
         [] => None,
@@ -40,8 +40,8 @@ fn one(pattern: &[u8], byte: u8) -> Option<usize> {
     }
 }
 
-/// Whether a byte is in a class, and how long the class is, its closing bracket included. One that is never closed
-/// reaches to the end, as in Redis.
+/// Returns whether a byte is in a character class, and the length of the class including its closing bracket. An unclosed class
+/// extends to the end of the pattern, as in Redis.
 fn in_class(class: &[u8], byte: u8) -> (bool, usize) {
     let negated = class.first() == Some(&b'^');
     let mut at = usize::from(negated);
@@ -72,7 +72,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn patterns() {
+    fn patterns_match_as_in_redis() {
         for (pattern, text, expected) in [
             ("*", "", true),
             ("", "", true),
@@ -97,12 +97,12 @@ mod tests {
     }
 
     #[test]
-    fn many_stars_end_in_time() {
+    fn many_stars_do_not_take_exponential_time() {
         let (pattern, text) = ("*a".repeat(200) + "b", "a".repeat(20_000));
         assert!(!matches(pattern.as_bytes(), text.as_bytes()));
     }
 
-    /// Matches by trying everything.
+    /// A brute-force reference implementation.
     fn naive(pattern: &[u8], text: &[u8]) -> bool {
         match (pattern, text) {
             ([], []) => true,
@@ -114,7 +114,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn agrees_with_trying_everything(pattern in "[ab*?]{0,8}", text in "[ab]{0,10}") {
+        fn matches_agrees_with_brute_force(pattern in "[ab*?]{0,8}", text in "[ab]{0,10}") {
             prop_assert_eq!(matches(pattern.as_bytes(), text.as_bytes()), naive(pattern.as_bytes(), text.as_bytes()));
         }
     }

@@ -1,7 +1,7 @@
-//! The Redis front end of Annulus: any Redis client, and any Redis Cluster client, over a [store](store::KeyValue).
+//! The Redis front end of Annulus. It serves any Redis or Redis Cluster client on top of a [store](store::KeyValue).
 //!
-//! One task serves one connection; `connection` tells the way of a request. Each family of commands is a file. [`clients`] and the users
-//! are shared with the node's other front ends.
+//! Each connection is served by one task, and the module `connection` describes the path of a request. Each family of commands
+//! has its own file. [`clients`] and the users are shared with the node's other front ends.
 #![forbid(unsafe_code)]
 
 mod accept;

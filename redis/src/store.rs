@@ -1,4 +1,5 @@
-//! The store as front ends see it: what RESP here and gRPC in the node ask of it, and what it has them run in transactions.
+//! The interface between the front ends and the store: the operations that RESP and gRPC use, and the programs that the store
+//! runs in transactions.
 
 use crate::broker::events::KeyEvent;
 use crate::broker::{Broker, Message, Names, Subscription};
@@ -18,28 +19,28 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use uuid::Uuid;
 
-/// The store as a front end sees it; any node serves any key. On a node this is its `Coordinator`, and in a program what was read for it,
-/// the `SnapshotStore`.
+/// The store as a front end sees it. Any node serves any key. A node implements it with its `Coordinator`. Inside a program,
+/// `SnapshotStore` implements it on the objects that were read for the program.
 #[async_trait]
 pub trait KeyValue: Send + Sync + 'static {
-    /// All concurrent values of a key, from r replicas merged. An absent key is an empty object.
+    /// Returns all concurrent values of a key, merged from r replicas. A missing key is an empty object.
     async fn get(&self, key: Bytes, options: Consistency) -> Result<Object, RequestError>;
 
-    /// The same without waiting, if this node may read the key alone. `None`: it has to be [asked for](KeyValue::get).
+    /// Reads a key without waiting, if this node may serve it from its local copy. With `None`, use [`get`](KeyValue::get).
     fn try_get(&self, _key: &Bytes, _options: Consistency) -> Option<Object> {
         None
     }
 
-    /// Several keys at once, each with its own outcome, in their order. A store that asks others asks them at once.
+    /// Reads several keys concurrently, and returns a result for each, in order. Other nodes are queried for all keys together.
     async fn get_all(&self, keys: Vec<Bytes>, options: Consistency) -> Vec<Result<Object, RequestError>> {
         futures::future::join_all(keys.into_iter().map(|key| self.get(key, options))).await
     }
 
-    /// Writes a value or, with [`Payload::Tombstone`], deletes.
+    /// Writes a value, or deletes the key if the payload is [`Payload::Tombstone`].
     async fn put(&self, key: Bytes, write: Write, options: Consistency) -> Result<Written, RequestError>;
 
-    /// Writes different keys, each with its own outcome, in the same order. If commands race, the keys of one hash slot all end with the
-    /// values of the same command.
+    /// Writes distinct keys, and returns a result for each, in order. If commands race, the keys of one hash slot all end up with
+    /// the values of the same command.
     async fn put_all(
         &self,
         writes: Vec<(Bytes, Write)>,
@@ -49,12 +50,13 @@ pub trait KeyValue: Send + Sync + 'static {
         stream::iter(puts).buffered(OPERATIONS_MAX).collect().await
     }
 
-    /// Has all nodes hide what a database held, or what all of them did. `false`: keys may be left, which have to be deleted one by one.
+    /// Makes all nodes hide the current contents of one database, or of all. Returns `false` if keys may remain, which the caller
+    /// has to delete one by one.
     async fn flush(&self, _database: Option<Database>) -> Result<bool, RequestError> {
         Ok(false)
     }
 
-    /// Carries out a change as a [transaction](KeyValue::transact) on the one key. [`Outcome::Refused`]: nothing was written.
+    /// Applies a change as a [transaction](KeyValue::transact) on one key. With [`Outcome::Refused`], nothing was written.
     async fn change(&self, key: Bytes, change: Change, options: Consistency) -> Result<Outcome, RequestError>;
 
     /// Reads keys, runs a program over them and stores its writes, atomically and in isolation from other transactions. It needs a majority
@@ -79,28 +81,28 @@ pub trait KeyValue: Send + Sync + 'static {
         self.transact(keys, program, options).await
     }
 
-    /// Has a client wait in line for something to [take](crate::available_items) from one of some keys. What is returned ends when it is called; `None`:
-    /// no node keeps a line, and the client has to look again and again.
+    /// Adds a blocked client to the wait queues for [items](crate::available_items) in some keys. Returns a future that completes
+    /// when the client is woken, or `None` if no node maintains a queue and the client has to poll.
     fn join_wait_queues(&self, _awaited: &[Awaited], _place: PlaceInLine) -> Option<BoxFuture<'static, ()>> {
         None
     }
 
-    /// The client does not wait any more.
+    /// Removes a client from the wait queues.
     fn leave_wait_queues(&self, _awaited: &[Awaited], _place: PlaceInLine) {}
 
-    /// Sends a message to its subscribers, at all nodes that can be reached. Returns how often it was delivered.
+    /// Sends a message to its subscribers on all reachable nodes. Returns the number of deliveries.
     async fn publish(&self, message: Message) -> u64;
 
-    /// Tells the clients of all nodes that [want to hear](crate::broker::events::Listening) of it what was done to keys, once at most. It
-    /// waits for nothing.
+    /// Publishes keyspace events to the [subscribed](crate::broker::events::Listening) clients of all nodes, at most once. It
+    /// does not wait for delivery.
     fn tell(&self, _events: &[KeyEvent]) {}
 
-    /// Has all nodes that can be reached know what the clients of this one want to hear of keys, and the setting that says what they may.
-    /// Returns once they do.
+    /// Announces this node's keyspace event subscriptions, its use of broadcast tracking, and the enabled event classes to all
+    /// reachable nodes. Returns once they have received them.
     async fn announce_listeners(&self) {}
 
-    /// Names with subscribers at any node that can be reached, with how many each has. If the client that asks, by its address, is one
-    /// that asks all nodes and adds up: at this node.
+    /// Returns the channels or patterns that have subscribers on any reachable node, each with its number of subscribers. If
+    /// `client` is the address of a cluster client, which queries every node and adds up the results, only this node is counted.
     async fn subscribers(
         &self,
         subscription: Subscription,
@@ -108,107 +110,110 @@ pub trait KeyValue: Send + Sync + 'static {
         client: Option<IpAddr>,
     ) -> BTreeMap<Bytes, u64>;
 
-    /// Subscriptions of the clients of this node.
+    /// Returns the broker with the subscriptions of this node's clients.
     fn broker(&self) -> Arc<Broker>;
 
-    /// Whether [tracking clients](Broker::has_keepers) hear of all keys that change, whichever node has changed them.
+    /// Whether [tracking clients](Broker::has_keepers) are notified of all changed keys, whichever node changed them.
     fn tells_of_changes(&self) -> bool {
         false
     }
 
-    /// Keys of one partition with their objects in token order, from one replica: what that replica has.
+    /// Returns a page of one partition's keys and objects in token order, as stored on a single replica.
     ///
-    /// `after` is the `next` of the page before. Tombstones and expired values are included; the caller filters.
+    /// `after` is the `next` of the previous page. Tombstones and expired values are included, and the caller filters them.
     async fn scan(&self, partition: u32, after: Option<Bytes>, items_max: usize)
     -> Result<ScanPage, RequestError>;
 
-    /// The hash slots in which there may be keys, so that a walk passes over the others. `None`: that is unknown.
+    /// Returns which hash slots may contain keys, so that a scan can skip the others, or `None` if that is unknown.
     async fn occupied_slots(&self) -> Option<Vec<bool>> {
         None
     }
 
-    /// Number of keys of database 0 in the cluster: what every owner counts for its partitions, tombstones left out, expired keys
-    /// counted until they are swept.
+    /// Returns the number of keys in database 0 across the cluster, summed from each owner's count for its partitions. Tombstones
+    /// are excluded, and expired keys count until they are garbage-collected.
     async fn key_count(&self) -> Result<u64, RequestError>;
 
-    /// The ring this node serves by; `None` until it has received one.
+    /// Returns this node's current ring, or `None` until it has received one.
     fn ring(&self) -> Option<Arc<RingView>>;
 
-    /// Level of that ring: what may be written, so that every member can read it.
+    /// Returns the ring's data level, which limits writes to formats that every member can read.
     fn level(&self) -> u32 {
         self.ring().map_or(LEVEL_FIRST, |view| view.ring().level)
     }
 
-    /// A number that nothing else has that is written in the same hash slot.
+    /// Returns a number that is unique among everything written in the same hash slot.
     fn unique_number(&self) -> u64 {
         rand::random()
     }
 
-    /// A random number. A transaction that is run again is given the same ones.
+    /// Returns a random number. A transaction that is re-executed gets the same sequence.
     fn random_number(&self) -> u64 {
         rand::random()
     }
 
-    /// Bounds in force.
+    /// Returns the configured limits.
     fn limits(&self) -> &Limits;
 
-    /// Wall clock in milliseconds since 1970, as this node reads it.
+    /// Returns this node's wall clock, in milliseconds since 1970.
     fn now_ms(&self) -> u64;
 
-    /// What INFO and CLUSTER tell of this node.
+    /// Returns the node status that `INFO` and `CLUSTER` report.
     fn overview(&self) -> Overview;
 }
 
-/// What a client waits for.
+/// The key and condition that a blocked client waits for.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Awaited {
-    /// The key as it is stored.
+    /// The key in its stored form.
     pub key: Bytes,
-    /// Empty: elements of a list or members of a sorted set. Else new entries of a stream, see [`available_items`](crate::available_items), or a
-    /// [turn](Awaited::is_turn).
+    /// Empty for elements of a list or members of a sorted set. Otherwise it describes new stream entries (see
+    /// [`available_items`](crate::available_items)) or a [slot lock](Awaited::is_turn).
     pub what: Bytes,
 }
 
-/// What is awaited if that is a turn. Entries of streams begin with other bytes.
+/// The value of `Awaited::what` for a slot lock. The values for stream entries start with other bytes.
 const TURN: &[u8] = &[3];
 
 impl Awaited {
-    /// A turn in a hash slot.
+    /// Returns the wait for the lock of a hash slot.
     pub(crate) fn turn_in(slot: u16) -> Self {
         Self { key: PageKey { slot, tree: 0, number: 0 }.stored(), what: Bytes::from_static(TURN) }
     }
 
-    /// Whether it is a turn: to have a hash slot to oneself for a while, as far as others wait for their turns there, too.
+    /// Whether this is a wait for a slot lock: temporary exclusive use of a hash slot. The lock is advisory, and excludes only
+    /// others that wait for it too.
     #[must_use]
     pub fn is_turn(&self) -> bool {
         self.what == TURN
     }
 }
 
-/// Where a client waits in line.
+/// A client's position in a wait queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PlaceInLine {
-    /// Since when it waits, in milliseconds since 1970.
+    /// When the client started waiting, in milliseconds since 1970.
     pub since_ms: u64,
-    /// Which client it is of those at this node.
+    /// Identifies the client among those of this node.
     pub number: u64,
 }
 
-/// How reads and writes are to be done. The default is what the cluster says.
+/// Consistency options for reads and writes. The default uses the cluster's settings.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Consistency {
-    /// Replicas that a read asks, capped at the list's length; `None`: the cluster's r.
+    /// Number of replicas that a read queries, capped at the length of the preference list. `None` uses the cluster's r.
     pub read: Option<u8>,
-    /// Replicas that must have a write durably, capped at each list's length; `None`: the cluster's w.
+    /// Number of replicas on which a write must be durable, capped at the length of each preference list. `None` uses the
+    /// cluster's w.
     pub write: Option<u8>,
-    /// Do not let fallbacks stand in for unreachable replicas. `false`: as the cluster says.
+    /// Forbids fallbacks for unreachable replicas (a strict quorum). `false` uses the cluster's setting.
     pub strict: bool,
-    /// Of a transaction for a client that was [called](KeyValue::join_wait_queues): called clients before it in the line take first.
+    /// The queue position, in a transaction for a client that was [woken](KeyValue::join_wait_queues). Woken clients that are
+    /// ahead of it in the queue pop first.
     pub place: Option<PlaceInLine>,
 }
 
 impl Consistency {
-    /// Reads that see every committed transaction: from a majority, without fallbacks or leases.
+    /// Returns options for reads that see every committed transaction: from a majority, without fallbacks or leases.
     #[must_use]
     pub fn majority(quorums: Quorums) -> Self {
         Self { read: Some(quorums.n / 2 + 1), strict: true, ..Self::default() }
@@ -220,31 +225,31 @@ impl Consistency {
 pub struct Write {
     /// A value or a tombstone.
     pub payload: Payload,
-    /// When it ceases to be readable, in milliseconds since 1970; `None`: never.
+    /// When the value expires, in milliseconds since 1970, or `None` for never.
     pub expires_at_ms: Option<u64>,
-    /// What it replaces.
+    /// Which existing values it replaces.
     pub causality: Causality,
 }
 
-/// Most operations of one command on the store at once.
+/// Maximum number of concurrent store operations for one command.
 pub const OPERATIONS_MAX: usize = 256;
 
-/// What a write replaces.
+/// Which existing values a write replaces.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Causality {
-    /// All that the coordinating replica knows: last writer wins.
+    /// All values that the coordinating replica knows of: the last write wins.
     Overwrite,
-    /// What this context covers; an empty one replaces nothing.
+    /// The values that this causal context covers. An empty context replaces nothing.
     Context(Context),
 }
 
-/// A write that w replicas have durably.
+/// A write that is durable on w replicas.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Written {
     /// Timestamp the write was given.
     pub timestamp: Hlc,
-    /// Causal context after the write, at the coordinating replica. Empty, and the timestamp zero, if a transaction had to write
-    /// it: the object tells.
+    /// The causal context after the write, at the coordinating replica. If the write had to go through a transaction, the context
+    /// is empty and the timestamp is zero, and the caller has to read the object to get them.
     pub context: Context,
     /// Whether the coordinating replica had a live value before.
     pub existed: bool,
@@ -255,36 +260,36 @@ pub struct Written {
 pub struct ScanPage {
     /// Keys and their objects in token order.
     pub items: Vec<(Bytes, Object)>,
-    /// Cursor for the next page; `None`: the partition is at its end.
+    /// The cursor for the next page, or `None` at the end of the partition.
     pub next: Option<Bytes>,
 }
 
-/// What a node tells its clients of itself. A figure that is only a metric does not belong here.
+/// The status that a node reports to its clients. Figures that are only metrics do not belong here.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Overview {
     /// Identity of the data directory.
     pub incarnation: Uuid,
-    /// Name, such as the pod's.
+    /// The node's name, such as the name of its pod.
     pub name: String,
-    /// Epoch installed; zero: none.
+    /// The epoch of its ring, or zero if it has none.
     pub epoch: u64,
-    /// Keys stored here, tombstones left out.
+    /// Number of keys stored on this node, excluding tombstones.
     pub keys: u64,
-    /// Those of them that clients see, by the number of their database.
+    /// Number of those keys that are visible to clients, by database number.
     pub databases: [u64; Database::COUNT as usize],
     /// Bytes of keys and objects stored here.
     pub bytes: u64,
-    /// Hints held for others.
+    /// Number of hints stored for other nodes.
     pub hints: u64,
-    /// Their bytes.
+    /// Size of those hints, in bytes.
     pub hint_bytes: u64,
     /// Partitions being copied to this node.
     pub copying_partitions: u32,
-    /// Bytes received by moves since the process started.
+    /// Bytes received through partition moves since the process started.
     pub moved_bytes: u64,
-    /// Keys of this node's partitions that it has found expired since it started.
+    /// Number of keys in this node's partitions that it has found expired since it started.
     pub expired: u64,
-    /// Whether the node has a ring that names it and may be sent requests.
+    /// Whether the node is a member of its ring and is ready for requests.
     pub ready: bool,
     /// Names of members that this node cannot reach now.
     pub unreachable: Vec<String>,
@@ -294,23 +299,23 @@ pub struct Overview {
     pub disk_bytes_total: u64,
 }
 
-/// Why a request was not carried out, and what became of the data.
+/// Why a request failed, and whether it may have written anything.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RequestError {
     /// The node has received no ring yet. Nothing was read or written.
     #[error("this node has no ring yet; it serves as soon as it gets one")]
     NoRing,
-    /// Too few replicas answered. A write may have been stored at some of them and may yet become visible.
+    /// Too few replicas responded. A write may have been stored on some of them, and may still become visible.
     #[error("{got} of {need} needed replicas answered; missing: {missing}")]
     Unavailable {
-        /// Replicas that answered.
+        /// Number of replicas that responded.
         got: usize,
-        /// Replicas needed.
+        /// Number of replicas needed.
         need: usize,
-        /// Names of those that did not, with reasons.
+        /// Names of the replicas that did not respond, with reasons.
         missing: String,
     },
-    /// It is not known what became of a transaction, or of a write with a context. To repeat it could do twice what was asked once.
+    /// The outcome of a transaction, or of a write with a context, is unknown. Retrying could apply it twice.
     #[error("{0}")]
     Uncertain(String),
     /// Queues are full. Nothing was written.
@@ -332,32 +337,33 @@ pub enum RequestError {
         /// The limit.
         bytes_max: usize,
     },
-    /// The key has as many concurrent values as allowed. Nothing was written; read, merge and put with the context.
+    /// The key has the maximum number of concurrent values. Nothing was written. Read and merge them, and put the result with the
+    /// context.
     #[error(
         "the key has {siblings} concurrent values, the most allowed; get them, merge and put with the context"
     )]
     TooManySiblings {
-        /// How many.
+        /// The number of concurrent values.
         siblings: usize,
     },
-    /// The disk is full. Nothing was written here; reads go on.
+    /// The disk is full. Nothing was written on this node, and reads still work.
     #[error("{0}")]
     DiskFull(String),
     /// The storage engine failed. A write may have been stored.
     #[error("storage failed: {0}")]
     Storage(String),
-    /// The request cannot be carried out as asked. Nothing was written.
+    /// The request is invalid. Nothing was written.
     #[error("invalid request: {0}")]
     Invalid(String),
-    /// Time ran out. A write may have been stored.
+    /// The request timed out. A write may have been stored.
     #[error("timed out after {0:?}")]
     TimedOut(std::time::Duration),
 }
 
-/// Most bytes that a transaction writes: all of it goes into one message.
+/// Maximum number of bytes that a transaction writes, because all its writes go into one message.
 pub const WRITTEN_BYTES_MAX: usize = 16 << 20;
 
-/// Most bytes that the keys of a transaction hold before it.
+/// Maximum total size of a transaction's keys before it runs, in bytes.
 pub const HELD_BYTES_MAX: usize = 32 << 20;
 
 const COMMIT_RECORD: &[u8] = b"commit";
@@ -374,22 +380,23 @@ pub fn is_commit_record(stored: &[u8]) -> bool {
     stored.ends_with(COMMIT_RECORD) && commit_record(slot(stored)) == stored
 }
 
-/// What keys hold, as a transaction finds them. Nothing else changes them while it runs.
+/// The objects of keys as a transaction reads them. Nothing else changes them while it runs.
 pub trait Objects: Send + Sync {
-    /// The object of a key, an empty one if the key was never written. `None`: it has to be read first.
+    /// Returns the object of a key, which is empty if the key was never written. Returns `None` if the key has to be read first.
     fn get(&self, key: &Bytes) -> Option<Object>;
 
-    /// Whether what was written at this time is gone from the database of a key, since that was flushed.
+    /// Whether a flush of the key's database has removed data that was written at this timestamp.
     fn is_flushed(&self, _key: &Bytes, _written: Hlc) -> bool {
         false
     }
 
-    /// How far what a transaction writes to a key is [backdated](Object::backdated) at most. `None`: not at all.
+    /// Returns the earliest timestamp to which a transaction's write to this key may be [backdated](Object::backdated). `None`
+    /// disables backdating.
     fn earliest_timestamp(&self, _key: &Bytes) -> Option<Hlc> {
         None
     }
 
-    /// The actor that writes a key, if it is not that of the [`Snapshot`]. Each hash slot has its own.
+    /// Returns the actor that writes a key, if it differs from that of the [`Snapshot`]. Each hash slot has its own actor.
     fn actor_of(&self, _key: &Bytes) -> Option<Actor> {
         None
     }
@@ -407,20 +414,20 @@ impl Objects for HashMap<Bytes, Object> {
     }
 }
 
-/// Keys as a transaction found them, and the actor that writes them.
+/// The objects that a transaction has read, and the actor that writes them.
 #[derive(Clone)]
 pub struct Snapshot {
-    /// What its keys hold.
+    /// The objects of the transaction's keys.
     pub objects: Arc<dyn Objects>,
-    /// Their hash slot; `None`: there are none yet.
+    /// The hash slot of the keys, or `None` if there are no keys yet.
     pub slot: Option<u16>,
-    /// The actor of what the program writes, a timestamp later than any of the objects', and the time that decides what
-    /// has expired.
+    /// The write context: the actor for the program's writes, a timestamp later than that of any object, and the time that
+    /// decides which values have expired.
     pub by: By,
 }
 
 impl Snapshot {
-    /// What a transaction has written, [backdated](Object::backdated) where the store asks for that.
+    /// Returns a transaction's writes, [backdated](Object::backdated) where the store requests that.
     pub(crate) fn backdated(&self, mut writes: Vec<(Bytes, Object)>) -> Vec<(Bytes, Object)> {
         for (key, object) in &mut writes {
             if let Some(earliest) = self.objects.earliest_timestamp(key) {
@@ -432,10 +439,10 @@ impl Snapshot {
         writes
     }
 
-    /// What keys hold.
+    /// Returns the objects of these keys.
     ///
     /// # Errors
-    /// Those that have to be read first.
+    /// Fails with the keys that have to be read first, if any are missing from the snapshot.
     pub(crate) fn read<'k>(&self, keys: impl IntoIterator<Item = &'k Bytes>) -> Result<Vec<Object>, Vec<Bytes>> {
         let (mut objects, mut missing) = (Vec::new(), Vec::new());
         for key in keys {
@@ -448,28 +455,28 @@ impl Snapshot {
     }
 }
 
-/// The actor of a program whose writes are not stored as they are.
+/// Returns an actor for a program whose writes are not stored directly.
 #[must_use]
 pub fn placeholder_actor() -> Actor {
     Actor { incarnation: 0, birth: rand::random() }
 }
 
-/// What became of a program.
+/// The outcome of running a program.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Ran {
-    /// It ended.
+    /// The program finished.
     Done {
-        /// For the client, as the front end encodes it.
+        /// The reply for the client, as encoded by the front end.
         reply: Bytes,
-        /// Keys that it changed with their whole objects, each once; none: it only read.
+        /// Each changed key once, with its complete new object. Empty if the program only read.
         writes: Vec<(Bytes, Object)>,
     },
-    /// It asked for keys that are not in the snapshot. It has to be run again, from its beginning, with these as well, or with the
-    /// first of them: whether it needs the others is a guess.
+    /// The program needs keys that are not in the snapshot. It has to be rerun from the start with at least the first of them.
+    /// The others are a guess.
     NeedsKeys(Vec<Bytes>),
 }
 
-/// The error of a transaction whose keys hold more than [`HELD_BYTES_MAX`].
+/// Returns the error for a transaction whose keys hold more than [`HELD_BYTES_MAX`].
 #[must_use]
 pub fn held_too_much() -> RequestError {
     RequestError::Invalid(format!("the keys of the transaction hold more than {HELD_BYTES_MAX} bytes"))
@@ -477,23 +484,23 @@ pub fn held_too_much() -> RequestError {
 
 /// Runs programs.
 pub trait Programs: Send + Sync + 'static {
-    /// Runs a program over a snapshot. It has no effect but what it returns, so it may be run again or given up.
+    /// Runs a program on a snapshot. It has no side effects, so it can be rerun or abandoned.
     fn run(&self, program: &Bytes, snapshot: &Snapshot) -> Ran;
 }
 
-/// What the object of a string may take besides the string, in bytes.
+/// Maximum overhead of a string's object beyond the string itself, in bytes.
 const OBJECT_BYTES_EXTRA: usize = 64 << 10;
 
-/// How large objects may get by a change.
+/// The maximum sizes to which a change may grow an object.
 #[derive(Clone, Copy, Debug)]
 pub struct ObjectBounds {
-    /// Of a string, in bytes: a value of the largest length and what comes with it.
+    /// Maximum size of a string's object in bytes: a value of the maximum length, plus overhead.
     string_bytes_max: usize,
     collection_bytes_max: usize,
 }
 
 impl ObjectBounds {
-    /// The bounds in force.
+    /// Derives the maximum sizes from the configured limits.
     #[must_use]
     pub fn of(limits: &Limits) -> Self {
         Self {
@@ -502,10 +509,10 @@ impl ObjectBounds {
         }
     }
 
-    /// Says so if an object is too large.
+    /// Checks the size of an object.
     ///
     /// # Errors
-    /// [`Refusal::TooLarge`].
+    /// Fails with [`Refusal::TooLarge`] if the object exceeds its limit.
     pub fn check(&self, object: &Object) -> Result<(), Refusal> {
         let string = object.sibling_count() > 0;
         let bytes = object.encoded_len();

@@ -1,5 +1,5 @@
-//! Events of keys, as Redis tells them on `__keyspace@…` and `__keyevent@…`: their names, which of them are told, and which the
-//! clients of each node want to hear.
+//! Keyspace notifications, which Redis publishes on `__keyspace@…` and `__keyevent@…`: the event names, the enabled event
+//! classes, and each node's subscriptions.
 
 use super::{Message, Subscription};
 use crate::database::Database;
@@ -13,17 +13,17 @@ use std::time::Duration;
 use tokio::time::Instant;
 use uuid::Uuid;
 
-/// What the names of all their channels begin with.
+/// The prefix of all keyspace notification channels.
 const CHANNELS: &[u8] = b"__key";
-/// How long it is known what the clients of a node want to hear if it does not say so again.
+/// How long a node's announced subscriptions stay valid unless it announces them again.
 const WANTED_FOR: Duration = Duration::from_secs(10);
-/// How long an announcement may be on its way while another one overtakes it.
+/// Maximum time by which an announcement may be delayed behind a newer one.
 const OVERTAKEN_FOR: Duration = Duration::from_secs(1);
-/// Most channels and patterns that a node names to the others, and bytes of them. With more, its clients are sent all events.
+/// Maximum number and total size of the channels and patterns that a node announces. Beyond that, it subscribes to all events.
 const WANTED_MAX: usize = 1000;
 const WANTED_BYTES_MAX: usize = 64 << 10;
 
-/// Events by the letter that stands for them in `notify-keyspace-events`. Nothing is evicted here, and there are no modules.
+/// Event names by their class letter in `notify-keyspace-events`. Annulus never evicts keys, and has no modules.
 const CLASSES: [(char, &str); 10] = [
     ('g', "del expire persist rename_from rename_to move_from move_to copy_to restore"),
     ('$', "set setrange append incrby incrbyfloat setbit pfadd"),
@@ -44,32 +44,32 @@ const CLASSES: [(char, &str); 10] = [
     ('d', "module"),
 ];
 
-/// The letter of an event; `None`: there is no such event.
+/// Returns the class letter of an event, or `None` if the event is unknown.
 pub(crate) fn class_of(event: &str) -> Option<char> {
     let has = |events: &str| events.split(' ').any(|known| known == event);
     CLASSES.iter().find(|(_, events)| has(events)).map(|(class, _)| *class)
 }
 
-/// Something that was done to a key.
+/// A keyspace event.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct KeyEvent {
-    /// The key as it is stored.
+    /// The key in its stored form.
     #[prost(bytes = "bytes", tag = "1")]
     pub key: Bytes,
-    /// Redis's name of it.
+    /// The name of the event in Redis.
     #[prost(string, tag = "2")]
     pub name: String,
 }
 
 impl KeyEvent {
-    /// An event of a key that is named as it is stored.
+    /// Creates an event. `key` is in its stored form.
     #[must_use]
     pub fn new(key: Bytes, name: &str) -> Self {
         Self { key, name: name.to_owned() }
     }
 
-    /// `__keyspace@0__:KEY` says what has happened to a key, `__keyevent@0__:EVENT` to which key it has. That a key is gone is told in
-    /// any case.
+    /// Returns the notifications for this event: the event name on `__keyspace@0__:KEY`, and the key on `__keyevent@0__:EVENT`.
+    /// The events `del` and `expired` are published regardless of `classes`.
     #[must_use]
     pub fn messages(&self, classes: Classes) -> Vec<Message> {
         let (database, key) = Database::of_stored(&self.key);
@@ -86,11 +86,11 @@ impl KeyEvent {
     }
 }
 
-/// Which events are told: the setting `notify-keyspace-events`.
+/// The enabled event classes: the setting `notify-keyspace-events`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Classes(u16);
 
-/// What `A` stands for.
+/// The classes that the letter `A` enables.
 const ALL: u16 = (1 << CLASSES.len()) - 1;
 /// Letters of the two kinds of channels.
 const KINDS: [char; 2] = ['K', 'E'];
@@ -100,7 +100,7 @@ fn letters() -> impl Iterator<Item = (char, u16)> {
 }
 
 impl Classes {
-    /// Reads the letters of the setting; `None`: one is not known.
+    /// Parses the letters of the setting. Returns `None` if one is unknown.
     #[must_use]
     pub fn parse(text: &[u8]) -> Option<Self> {
         let bits = |byte: &u8| match char::from(*byte) {
@@ -115,7 +115,7 @@ impl Classes {
     }
 }
 
-/// As CONFIG GET tells them.
+/// Formats the setting as `CONFIG GET` reports it.
 impl fmt::Display for Classes {
     fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
         let has_all = self.0 & ALL == ALL;
@@ -127,7 +127,8 @@ impl fmt::Display for Classes {
     }
 }
 
-/// Whether events that commands cause may come by a subscription. Keys expire without a command.
+/// Whether a subscription can match events that are caused by commands. Expiry events do not count, because no command causes
+/// them.
 pub(crate) fn hears_commands(subscription: Subscription, name: &[u8]) -> bool {
     let only_expired = name.starts_with(b"__keyevent@") && name.ends_with(b":expired");
     let may_match = match subscription {
@@ -141,17 +142,17 @@ pub(crate) fn hears_commands(subscription: Subscription, name: &[u8]) -> bool {
     may_match && !only_expired
 }
 
-/// Channels and patterns of events that the clients of a node listen to.
+/// The keyspace notification channels and patterns that the clients of a node are subscribed to.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Wanted {
-    /// Names of channels.
+    /// Channel names.
     pub channels: BTreeSet<Bytes>,
-    /// Patterns of such names.
+    /// Channel patterns.
     pub patterns: BTreeSet<Bytes>,
 }
 
 impl Wanted {
-    /// Whether there are none.
+    /// Whether there are no subscriptions.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.channels.is_empty() && self.patterns.is_empty()
@@ -162,7 +163,7 @@ impl Wanted {
     }
 }
 
-/// What the clients of this node listen to, with how many do.
+/// The keyspace event subscriptions on this node, each with its number of subscribers.
 #[derive(Debug, Default)]
 pub(super) struct OwnListeners(BTreeMap<(bool, Bytes), usize>);
 
@@ -197,48 +198,49 @@ impl OwnListeners {
     }
 }
 
-/// What the clients of all nodes want to hear, and may.
+/// The keyspace event subscriptions of all nodes, and the enabled event classes.
 #[derive(Debug, Default)]
 pub struct Listening {
-    /// Whether there are any such clients. Keys are written all the time, and few clusters have them.
+    /// Whether any node has subscribers. It is checked without a lock, because writes are frequent and few clusters have
+    /// subscribers.
     is_any: AtomicBool,
     known: RwLock<Announcements>,
 }
 
-/// What a node has announced last.
+/// The latest announcement of a node.
 #[derive(Debug)]
 struct Announced {
     wanted: Wanted,
     /// Timestamp of the announcement.
     at: u64,
-    /// Until when it holds.
+    /// When the announcement expires.
     until: Instant,
 }
 
 #[derive(Debug, Default)]
 struct Announcements {
-    /// By the incarnation of their node.
+    /// Keyed by the incarnation of the node.
     nodes: BTreeMap<Uuid, Announced>,
     classes: Classes,
-    /// Timestamp of that setting.
+    /// Timestamp of `classes`.
     set_at: u64,
 }
 
 impl Listening {
-    /// Whether any client wants to hear what commands do.
+    /// Whether any client is subscribed to events that are caused by commands.
     #[must_use]
     pub fn is_any(&self) -> bool {
         self.is_any.load(Relaxed)
     }
 
-    /// Which events are told.
+    /// Returns the enabled event classes, and the timestamp of that setting.
     #[must_use]
     pub fn classes(&self) -> (Classes, u64) {
         let known = self.known.read();
         (known.classes, known.set_at)
     }
 
-    /// Takes over the setting that has this timestamp, unless a later one is known.
+    /// Sets the enabled event classes, unless the current setting is newer than `set_at`.
     pub fn set_classes(&self, classes: Classes, set_at: u64) {
         let mut known = self.known.write();
         if set_at >= known.set_at {
@@ -246,10 +248,10 @@ impl Listening {
         }
     }
 
-    /// The clients of a node want to hear this from now on, unless an announcement with a later timestamp has come just before.
+    /// Records a node's announced subscriptions, unless an announcement with a later timestamp has only just arrived.
     pub fn note(&self, node: Uuid, wanted: Wanted, at: u64) {
         let (mut known, now) = (self.known.write(), Instant::now());
-        // A node that has started anew may have a clock that was set back.
+        // An older timestamp is accepted after a while, because a node may have restarted with its clock set back.
         let is_newer = |before: &Announced| before.at <= at || before.until <= now + WANTED_FOR - OVERTAKEN_FOR;
         if known.nodes.get(&node).is_none_or(is_newer) {
             known.nodes.insert(node, Announced { wanted, at, until: now + WANTED_FOR });
@@ -258,14 +260,14 @@ impl Listening {
         self.forget_old();
     }
 
-    /// Forgets what nodes have not said for long.
+    /// Removes expired announcements.
     pub fn forget_old(&self) {
         let (mut known, now) = (self.known.write(), Instant::now());
         known.nodes.retain(|_, announced| announced.until > now);
         self.is_any.store(known.nodes.values().any(|announced| !announced.wanted.is_empty()), Relaxed);
     }
 
-    /// Messages of events in their order, each with a node whose clients want it.
+    /// Returns the notifications for the events in order, once for each node that is subscribed to them.
     #[must_use]
     pub fn messages(&self, events: &[KeyEvent]) -> Vec<(Uuid, Message)> {
         let known = self.known.read();
@@ -284,7 +286,7 @@ mod tests {
     use crate::broker::Broker;
 
     #[test]
-    fn the_setting_is_read_and_told_as_by_redis() {
+    fn setting_is_parsed_and_formatted_as_in_redis() {
         for (text, told) in [("", ""), ("KEA", "AKE"), ("gKE", "gKE"), ("$lshzxeKE", "$lshzxeKE"), ("Ex", "xE")] {
             assert_eq!(Classes::parse(text.as_bytes()).unwrap().to_string(), told);
         }
@@ -292,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn only_who_may_hear_of_commands_makes_them_tell() {
+    fn only_matching_subscriptions_enable_command_events() {
         use Subscription::{Channel, Pattern, ShardChannel};
         for (subscription, name) in [
             (Channel, "__keyevent@0__:set"),
@@ -321,14 +323,14 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn nodes_are_sent_what_their_clients_want_for_a_while() {
+    async fn nodes_get_subscribed_events_until_their_announcement_expires() {
         let (listening, node) = (Listening::default(), Uuid::from_u128(1));
         assert!(!listening.is_any());
         let broker = Broker::default();
         let mailbox = std::sync::Arc::new(crate::broker::Mailbox::new(1000));
         broker.subscribe(Subscription::Pattern, Bytes::from("__keyevent@*"), &mailbox);
         listening.note(node, broker.wanted_events(), 2);
-        // Sent before, and overtaken on its way.
+        // An older announcement that arrives late.
         listening.note(node, Wanted::default(), 1);
         assert_eq!(told(&listening, "del"), ["__keyevent@0__:del"], "it needs no setting");
         assert!(told(&listening, "set").is_empty());

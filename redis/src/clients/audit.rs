@@ -1,5 +1,5 @@
-//! What is logged of clients: failed logins, administrative commands, and connections that the node closed. The log gets a bounded
-//! number of lines a minute, so that a client cannot fill a disk with them.
+//! The audit log: failed logins, administrative commands, and connections that the node closed. It is rate-limited, so that a
+//! client cannot fill a disk with log lines.
 
 use parking_lot::Mutex;
 use std::fmt::Display;
@@ -8,18 +8,18 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Most lines of one kind in a minute.
+/// Maximum number of log lines of one kind per minute.
 const LINES_MAX: u32 = 30;
 const MINUTE: Duration = Duration::from_secs(60);
-/// Most characters of a name that a client sends.
+/// Maximum number of characters that are logged of a user name from a client.
 const NAME_LENGTH_MAX: usize = 64;
 
-/// Counters and the log's share of them.
+/// Audit counters, and the rate limits of the audit log.
 #[derive(Debug, Default)]
 pub struct Audit {
     /// Logins that failed.
     pub failed_logins: AtomicU64,
-    /// Connections ended because their user was revoked.
+    /// Connections closed because their user was revoked.
     pub revoked: AtomicU64,
     /// Connections closed because the client stalled or was evicted.
     pub stalled: AtomicU64,
@@ -29,7 +29,7 @@ pub struct Audit {
 }
 
 impl Audit {
-    /// Notes a login with a wrong name or password.
+    /// Records a login with a wrong name or password.
     pub fn login_failed(&self, interface: &'static str, from: Option<SocketAddr>, user: &[u8]) {
         self.failed_logins.fetch_add(1, Relaxed);
         if let Some(left_out) = self.logins.next(Instant::now()) {
@@ -38,14 +38,14 @@ impl Audit {
         }
     }
 
-    /// Notes an administrative command.
+    /// Records an administrative command.
     pub fn command(&self, user: &str, from: Option<SocketAddr>, command: &dyn Display) {
         if let Some(left_out) = self.commands.next(Instant::now()) {
             tracing::info!(user, from = %address(from), %command, left_out, "administrative command");
         }
     }
 
-    /// Notes a connection that is closed because its user was removed, disabled, or has another password or other rights.
+    /// Records a connection that is closed because its user was removed or disabled, or its password or permissions changed.
     pub fn disconnected(&self, user: &str, from: Option<SocketAddr>) {
         self.revoked.fetch_add(1, Relaxed);
         if let Some(left_out) = self.logins.next(Instant::now()) {
@@ -66,7 +66,7 @@ fn address(of: Option<SocketAddr>) -> String {
     of.map_or_else(|| String::from("unknown"), |address| address.to_string())
 }
 
-/// Lines of the last minute.
+/// A rate limiter for log lines, which counts the lines of the current minute.
 #[derive(Debug, Default)]
 pub struct Lines(Mutex<Option<Minute>>);
 
@@ -78,12 +78,13 @@ struct Minute {
 }
 
 impl Lines {
-    /// None yet.
+    /// Creates a limiter that has counted no lines.
     pub const fn new() -> Self {
         Self(Mutex::new(None))
     }
 
-    /// Whether another line may be written: with how many were left out since the last.
+    /// Returns `None` if the next line must be suppressed. Otherwise returns the number of lines suppressed since the last logged
+    /// one.
     pub fn next(&self, now: Instant) -> Option<u64> {
         let mut minute = self.0.lock();
         let minute = minute.get_or_insert(Minute { began: now, written: 0, left_out: 0 });
@@ -104,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn so_many_lines_a_minute_and_then_how_many_were_left_out() {
+    fn log_is_rate_limited_and_reports_suppressed_lines() {
         let (lines, began) = (Lines::default(), Instant::now());
         let written = (0..1000).filter(|_| lines.next(began).is_some()).count();
         assert_eq!(written, LINES_MAX as usize);

@@ -1,5 +1,5 @@
-//! The limit on connections. When it is reached, the oldest unauthenticated connection is closed for a new one: opening connections
-//! without a login does not keep applications out.
+//! The connection limit. When it is reached, a new connection replaces the oldest unauthenticated one, so that clients without
+//! credentials cannot lock applications out.
 
 use futures::future::{AbortHandle, AbortRegistration};
 use parking_lot::Mutex;
@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-/// All places.
+/// Hands out a limited number of connection permits.
 #[derive(Debug)]
 pub struct ConnectionLimiter {
     max: usize,
@@ -22,7 +22,7 @@ struct Taken {
     unauthenticated: BTreeMap<u64, AbortHandle>,
 }
 
-/// The place of one connection; given up when dropped.
+/// The permit of one connection, released when dropped.
 #[derive(Debug)]
 pub struct ConnectionPermit {
     limiter: Arc<ConnectionLimiter>,
@@ -31,13 +31,13 @@ pub struct ConnectionPermit {
 }
 
 impl ConnectionLimiter {
-    /// So many, all free.
+    /// Creates a limiter with `max` free permits.
     pub fn new(max: usize) -> Arc<Self> {
         Arc::new(Self { max, taken: Mutex::default() })
     }
 
-    /// Takes one; `None`: all are taken by connections with a login. What serves the connection is to be
-    /// [`Abortable`](futures::future::Abortable).
+    /// Acquires a permit. Returns `None` if authenticated connections hold all of them. The task that serves the connection must
+    /// be made [`Abortable`](futures::future::Abortable) with the returned registration.
     pub fn take(self: &Arc<Self>) -> Option<(ConnectionPermit, AbortRegistration)> {
         let (abort, registration) = AbortHandle::new_pair();
         let mut taken = self.taken.lock();
@@ -54,7 +54,7 @@ impl ConnectionLimiter {
 }
 
 impl ConnectionPermit {
-    /// From now on the connection keeps its place.
+    /// Marks the connection as authenticated, so that it is never closed in favor of a new one.
     pub fn log_in(&self) {
         if !self.is_logged_in() {
             self.logged_in.store(true, Relaxed);
@@ -62,7 +62,7 @@ impl ConnectionPermit {
         }
     }
 
-    /// Whether it does.
+    /// Whether the connection has authenticated.
     pub fn is_logged_in(&self) -> bool {
         self.logged_in.load(Relaxed)
     }
@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_oldest_unauthenticated_connection_gives_way() {
+    fn oldest_unauthenticated_connection_is_closed_at_the_limit() {
         let limiter = ConnectionLimiter::new(3);
         let (known, known_ends) = limiter.take().unwrap();
         known.log_in();

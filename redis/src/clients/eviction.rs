@@ -1,9 +1,11 @@
-//! Client eviction, as with Redis's `maxmemory-clients`: under memory pressure, the connections that pin the most are closed.
+//! Client eviction, as with Redis's `maxmemory-clients`: under memory pressure, the connections that pin the most memory are
+//! closed.
 //!
-//! Memory is *pinned* if only the client can release it: unread replies and messages, an incomplete request, an open transaction, a blocked
-//! command. Memory that waits for the store is not pinned, so a slow disk or peer evicts no client.
+//! Memory is *pinned* if only the client can release it: unread replies and messages, an incomplete request, an open transaction,
+//! a blocked command. Memory of commands that wait for the store is not pinned, so a slow disk or peer causes no eviction.
 //!
-//! Subscriptions are meant to last, so they are no sign of a stall. They are evicted only if they take too much by themselves.
+//! Subscriptions are long-lived, so they do not indicate a stall. Subscribers are evicted for them only if subscriptions alone
+//! use too much memory.
 
 use crate::config::Limits;
 use futures::task::AtomicWaker;
@@ -29,16 +31,17 @@ pub(crate) struct Pinned {
     pub(crate) private_bytes: usize,
     /// The memory of its subscriptions, which is not part of `bytes`.
     pub(crate) subscription_bytes: usize,
-    /// All that the connection has sent and received so far.
+    /// Total bytes that the connection has sent and received.
     pub(crate) transferred_bytes: u64,
 }
 
 /// Tracks the connections that pin memory, and selects those to close.
 #[derive(Debug)]
 pub(crate) struct Evictor {
-    /// [`Self::reclaim`] leaves this much pinned, and as much in subscriptions, in bytes.
+    /// [`Self::reclaim`] tolerates this many pinned bytes, and as many bytes of subscriptions.
     tolerated_bytes: usize,
-    /// Above this, connections are evicted without a grace period, in bytes. One largest reply more than the bound is legitimate.
+    /// Above this many private bytes, connections are evicted without a grace period. The limit may legitimately be exceeded by
+    /// one reply of the maximum size.
     private_bytes_max: usize,
     grace_period: Duration,
     last_id: AtomicU64,
@@ -76,7 +79,7 @@ pub(crate) struct Candidate {
     evictor: Arc<Evictor>,
     id: u64,
     signal: Arc<Signal>,
-    /// Whether it may have an entry. Most connections never do, and take no lock.
+    /// Whether the connection may have a registry entry. Most connections never do, and so never take the lock.
     is_listed: AtomicBool,
 }
 
@@ -104,13 +107,14 @@ impl Evictor {
         self.connections.load(Relaxed)
     }
 
-    /// Whether so much is pinned that memory will be released soon, by the clients or by their eviction.
+    /// Whether enough memory is pinned that some will be released soon, either by the clients or by evicting them.
     pub(crate) fn expects_release(&self) -> bool {
         self.registry.lock().private_bytes > self.tolerated_bytes
     }
 
-    /// Called when a client lacks memory. Of the connections that have pinned memory for the whole grace period, evicts the largest until
-    /// the rest pin at most a quarter of the bound. Subscriptions get another quarter. Returns the bytes that are about to be released.
+    /// Called when a client lacks memory. Among the connections that have pinned memory for the whole grace period, evicts the
+    /// largest until the rest pin at most a quarter of the limit. Subscriptions may use another quarter. Returns the bytes that
+    /// are about to be released.
     pub(crate) fn reclaim(&self) -> usize {
         let (mut registry, now) = (self.registry.lock(), Instant::now());
         if registry.searched_at.is_some_and(|at| now < at + SEARCH_INTERVAL) {
@@ -130,7 +134,7 @@ impl Registry {
         Some(entry)
     }
 
-    /// Evicts the largest entries until the sizes of the rest add up to at most `bytes_max`. Returns the sum of those evicted.
+    /// Evicts the largest entries until the rest total at most `bytes_max`. Returns the total size of the evicted entries.
     fn evict_down_to(&mut self, bytes_max: usize, size: impl Fn(&Entry) -> usize) -> usize {
         let mut sizes: Vec<(usize, u64)> = self.entries.iter().map(|(id, entry)| (size(entry), *id)).collect();
         let excess = sizes.iter().map(|(bytes, _)| bytes).sum::<usize>().saturating_sub(bytes_max);
@@ -151,8 +155,8 @@ impl Registry {
 }
 
 impl Candidate {
-    /// Reports what the connection pins now. The grace period restarts whenever that is next to nothing, and whenever the client has
-    /// transferred a quarter of it: a client that is busy is not stalled.
+    /// Reports the memory that the connection pins now. The grace period restarts whenever that amount is negligible, and
+    /// whenever the client has transferred a quarter of that amount, because a busy client is not stalled.
     pub(crate) fn pin(&self, pinned: Pinned) {
         let is_listed = pinned.bytes.max(pinned.subscription_bytes) > EXEMPT_BYTES_MAX;
         if !is_listed && !self.is_listed.load(Relaxed) {
@@ -165,7 +169,8 @@ impl Candidate {
         if !is_listed || self.signal.is_evicted.load(SeqCst) {
             return;
         }
-        // A subscriber is listed even while it pins next to nothing.
+        // A subscriber has an entry even while it pins a negligible amount, and that time must not count towards the grace
+        // period.
         let before = before.filter(|entry| entry.pinned.bytes.min(pinned.bytes) > EXEMPT_BYTES_MAX);
         let progress_min = pinned.bytes as u64 / 4;
         let (since, transferred_before) = match before {
@@ -181,7 +186,7 @@ impl Candidate {
         }
     }
 
-    /// Whether the connection has to close. If not, its task is woken when it has to.
+    /// Whether the connection has been evicted. If not, its task is woken when that happens.
     pub(crate) fn is_evicted(&self, cx: &Context<'_>) -> bool {
         self.signal.waker.register(cx.waker());
         self.signal.is_evicted.load(SeqCst)
@@ -222,7 +227,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_largest_stalled_connections_are_evicted_and_no_more() {
+    async fn only_the_largest_stalled_connections_are_evicted() {
         let evictor = evictor();
         let [small, large, medium, reading] = [10, 30, 20, 40].map(|size| pinning(&evictor, private(size)));
         assert_eq!(evictor.reclaim(), 0, "all are in their grace period");
@@ -250,7 +255,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn far_above_the_bound_there_is_no_grace_period_except_for_shared_messages() {
+    async fn grace_period_is_skipped_far_above_the_limit_except_for_shared_messages() {
         let evictor = evictor();
         let subscriber = pinning(&evictor, Pinned { bytes: 500 * MIB, ..Pinned::default() });
         let [large, small] = [100, 32].map(|size| pinning(&evictor, private(size)));

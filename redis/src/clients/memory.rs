@@ -1,9 +1,9 @@
-//! Client memory: one bound for all connections.
+//! Client memory: one limit for all connections.
 //!
-//! Each connection may hold a fraction of the *free* memory, so N clients that pipeline without reading get about 1/(N+64) of the bound
-//! each, and a later client still gets a share (Choudhury and Hahne, "Dynamic queue length thresholds for shared-memory packet
-//! switches", 1998). Every connection is owed one reply of any size, so enough stalled clients fill the memory nevertheless. Those are
-//! evicted when another client needs it.
+//! Each connection may hold a fraction of the *free* memory, so N clients that pipeline without reading get about 1/(N+64) of the
+//! limit each, and a later client still gets a share (Choudhury and Hahne, "Dynamic queue length thresholds for shared-memory
+//! packet switches", 1998). Every connection is entitled to one reply of any size, so enough stalled clients can still fill the
+//! memory. They are evicted when another client needs it.
 
 use super::eviction::{Candidate, Evictor, Pinned};
 use crate::config::Limits;
@@ -12,37 +12,38 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::task::Context;
 
-/// A connection may hold this part of what is free.
+/// A connection may hold the free memory divided by this.
 const PART: usize = 64;
-/// What every connection may hold whatever the others do, in bytes.
+/// Bytes that every connection may hold, regardless of the others.
 const LEAST_BYTES: usize = 16 << 10;
-/// What a reply is expected to take before there was any, in bytes.
+/// The expected size of a reply before any has been observed, in bytes.
 const UNKNOWN_BYTES: usize = 1 << 20;
-/// While a command is under way its reply may be here as often as this: its own replica's and another's.
+/// Number of copies of a reply that may be in memory while its command is in flight: one from the local replica and one from
+/// another.
 pub const REPLY_COPIES: usize = 2;
-/// The bound is divided into equal shares for at least this many connections.
+/// The limit is divided into equal shares for at least this many connections.
 const SHARES_MIN: usize = 128;
-/// The largest window of a connection is at least this, however small the bound.
+/// The maximum window of a connection is at least this, however small the memory limit is.
 const WINDOW_MAX_FLOOR: usize = 32;
 
-/// What all connections hold together, whatever they speak.
+/// The memory that all client connections hold together, over any protocol.
 #[derive(Debug)]
 pub struct Memory {
     held_bytes: AtomicUsize,
     bytes_max: usize,
-    /// What a command under way is expected to bring when its own connection cannot tell yet: a large recent reply.
+    /// The size of a large recent reply. It is the estimate for connections that have had no reply yet.
     typical_bytes: AtomicUsize,
     pub(crate) evictor: Arc<Evictor>,
 }
 
 impl Memory {
-    /// Creates the bound that the limits set.
+    /// Creates the accounting for the client memory limit in `limits`.
     pub fn new(limits: &Limits) -> Self {
         let (held_bytes, typical_bytes) = (AtomicUsize::new(0), AtomicUsize::new(0));
         Self { held_bytes, bytes_max: limits.client_bytes_max, typical_bytes, evictor: Evictor::new(limits) }
     }
 
-    /// A connection that held `before` bytes holds `after` now.
+    /// Records that a connection's usage has changed from `before` to `after` bytes.
     pub fn change(&self, before: usize, after: usize) {
         if after > before {
             self.held_bytes.fetch_add(after - before, Relaxed);
@@ -51,20 +52,20 @@ impl Memory {
         }
     }
 
-    /// What one connection may hold at present, in bytes.
+    /// Returns how many bytes one connection may currently hold.
     fn room_bytes(&self) -> usize {
         let free = self.bytes_max.saturating_sub(self.held_bytes.load(Relaxed));
         LEAST_BYTES.max(free / PART)
     }
 
-    /// Whether a connection that holds so much may take on more.
+    /// Whether a connection that holds `held_bytes` may allocate more.
     pub fn has_room(&self, held_bytes: usize) -> bool {
         held_bytes <= self.room_bytes()
     }
 
-    /// Whether a connection with no other reply pending may reserve `bytes` for one. It may always take its equal share. Beyond that it may
-    /// take half of the free memory, so that large replies leave room for smaller ones, and any size while others hold at most half of the
-    /// bound. `own_bytes`: its part of the total.
+    /// Whether a connection with no other reply pending may reserve `bytes` for one. It may always take its equal share. Beyond
+    /// that it may take half of the free memory, so that large replies leave space for smaller ones, or any amount while other
+    /// connections hold at most half of the limit. `own_bytes` is the connection's part of the total.
     pub fn has_room_for_one(&self, own_bytes: usize, bytes: usize) -> bool {
         let others = self.held_bytes.load(Relaxed).saturating_sub(own_bytes);
         bytes <= LEAST_BYTES
@@ -73,8 +74,8 @@ impl Memory {
             || bytes <= self.equal_share_bytes()
     }
 
-    /// What each connection may reserve for one reply even if others have filled the memory. A reservation is [`REPLY_COPIES`] times the
-    /// reply, so all such replies together take at most a quarter of the bound.
+    /// Returns the bytes that each connection may reserve for one reply even if others have filled the memory. A reservation is
+    /// [`REPLY_COPIES`] times the reply, so all such replies together use at most a quarter of the limit.
     fn equal_share_bytes(&self) -> usize {
         self.bytes_max / 2 / self.evictor.connections().max(SHARES_MIN)
     }
@@ -84,8 +85,8 @@ impl Memory {
         self.has_room_for_one(0, bytes) || self.has_room_for_one(self.evictor.reclaim(), bytes)
     }
 
-    /// Maximum size of a connection's requests. Any size fits while others hold at most a quarter of the bound. Otherwise requests leave
-    /// a quarter free for replies. `own_bytes`: its part of the total.
+    /// Returns the maximum size of a connection's requests. Any size fits while other connections hold at most a quarter of the
+    /// limit. Otherwise requests must leave a quarter free for replies. `own_bytes` is the connection's part of the total.
     fn room_for_request(&self, own_bytes: usize) -> usize {
         let others = self.held_bytes.load(Relaxed).saturating_sub(own_bytes);
         if others <= self.bytes_max / 4 {
@@ -100,8 +101,8 @@ impl Memory {
             || bytes <= self.room_for_request(own_bytes + self.evictor.reclaim())
     }
 
-    /// Maximum number of commands that return data in flight on one connection: as many replies of 1 MiB as fit into the bound, whatever
-    /// the size of earlier replies.
+    /// Returns the maximum number of data-returning commands in flight on one connection: as many as 1 MiB replies fit into the
+    /// limit, regardless of the size of earlier replies.
     pub(crate) fn window_max(&self) -> usize {
         (self.bytes_max / (UNKNOWN_BYTES * REPLY_COPIES)).max(WINDOW_MAX_FLOOR)
     }
@@ -111,18 +112,18 @@ impl Memory {
         self.held_bytes.load(Relaxed) > self.bytes_max - self.bytes_max / 8
     }
 
-    /// Whether more may be read of clients that send requests before they take replies: only while half of all memory is left to
-    /// the others.
+    /// Whether requests may be read ahead from clients that send a whole pipeline before reading replies. That is allowed only
+    /// while half of the memory is free for other clients.
     pub fn may_read_ahead(&self) -> bool {
         self.held_bytes.load(Relaxed) <= self.bytes_max / 2
     }
 
-    /// Whether one connection holds so much that others would wait for it in vain.
+    /// Whether `bytes` is so large a part of the limit that waiting for other connections to release memory is pointless.
     pub fn is_much(&self, bytes: usize) -> bool {
         bytes > self.bytes_max / 8
     }
 
-    /// Takes the size of a reply into account.
+    /// Updates the reply size estimate with an observed reply.
     pub fn replied(&self, bytes: usize) {
         let typical = self.typical_bytes.load(Relaxed);
         let next = bytes.max(typical - typical / 256);
@@ -131,7 +132,7 @@ impl Memory {
         }
     }
 
-    /// What the first reply of a connection may well take: about which nothing is known, it may be much.
+    /// Returns the estimated size of a connection's first reply. Nothing is known about that reply, so the estimate is high.
     pub fn expected_bytes(&self) -> usize {
         match self.typical_bytes.load(Relaxed) {
             0 => UNKNOWN_BYTES,
@@ -145,41 +146,41 @@ impl Memory {
     }
 }
 
-/// What one connection holds, where its requests are served apart from each other.
+/// The memory account of a connection whose requests are served independently of each other.
 #[derive(Debug)]
 pub struct Account {
     memory: Arc<Memory>,
     bytes: AtomicUsize,
-    /// The part of it in replies that the client has not read.
+    /// The part of `bytes` that is in replies that the client has not read.
     unread_bytes: Mutex<usize>,
     candidate: Candidate,
 }
 
 impl Account {
-    /// Of a connection that holds nothing yet.
+    /// Creates an empty account.
     pub fn new(memory: Arc<Memory>) -> Self {
         let candidate = memory.evictor.register();
         Self { memory, bytes: AtomicUsize::new(0), unread_bytes: Mutex::new(0), candidate }
     }
 
-    /// Records that a part of a reply that had `before` unread bytes has `after` now.
+    /// Records that the unread size of a part of a reply has changed from `before` to `after` bytes.
     pub fn change_unread(&self, before: usize, after: usize) {
         let mut bytes = self.unread_bytes.lock();
         *bytes = *bytes + after - before;
         self.candidate.pin(Pinned { bytes: *bytes, private_bytes: *bytes, ..Pinned::default() });
     }
 
-    /// Whether the connection has to close because others need its memory. If not, its task is woken when it has to.
+    /// Whether the connection has been evicted because others need its memory. If not, its task is woken when that happens.
     pub fn is_evicted(&self, cx: &Context<'_>) -> bool {
         self.candidate.is_evicted(cx)
     }
 
-    /// The memory that it is a part of.
+    /// Returns the shared client memory that this account belongs to.
     pub fn memory(&self) -> &Memory {
         &self.memory
     }
 
-    /// Whether the connection may take on this much more.
+    /// Whether the connection may allocate `bytes` more.
     pub fn has_room(&self, bytes: usize) -> bool {
         match self.bytes.load(Relaxed) {
             0 => self.memory.admits_one(bytes),
@@ -187,14 +188,14 @@ impl Account {
         }
     }
 
-    /// Whether the connection may take on this much more of a request.
+    /// Whether the connection may allocate `bytes` more for a request.
     pub fn has_room_for_request(&self, bytes: usize) -> bool {
         let held = self.bytes.load(Relaxed);
         self.memory.admits_request(held, held + bytes)
     }
 }
 
-/// Part of what a connection holds; given back when dropped.
+/// A memory reservation in a connection's account, released when dropped.
 #[derive(Debug)]
 pub struct Held {
     account: Arc<Account>,
@@ -202,37 +203,38 @@ pub struct Held {
 }
 
 impl Held {
-    /// Holds so many bytes.
+    /// Reserves `bytes` in the account.
     pub fn new(account: &Arc<Account>, bytes: usize) -> Self {
         let held = Self { account: account.clone(), bytes: AtomicUsize::new(0) };
         held.add(bytes);
         held
     }
 
-    /// Holds what is for one request alone, in no connection's account; `None`: others hold too much.
+    /// Reserves `bytes` for a single request, outside any connection's account. Returns `None` if others hold too much memory.
     pub fn alone(memory: &Arc<Memory>, bytes: usize) -> Option<Self> {
         memory.admits_one(bytes).then(|| Self::new(&Arc::new(Account::new(memory.clone())), bytes))
     }
 
-    /// Like [`alone`](Self::alone), but may take all free memory: for bytes that are released without waiting for a client.
+    /// Like [`alone`](Self::alone), but may take all free memory. Use it for memory that is released without waiting for a
+    /// client.
     pub(crate) fn briefly(memory: &Arc<Memory>, bytes: usize) -> Option<Self> {
         let fits = memory.held_bytes() + bytes <= memory.bytes_max || memory.admits_one(bytes);
         fits.then(|| Self::new(&Arc::new(Account::new(memory.clone())), bytes))
     }
 
-    /// Of whom.
+    /// Returns the account of this reservation.
     pub fn account(&self) -> &Arc<Account> {
         &self.account
     }
 
-    /// Holds so many more.
+    /// Grows the reservation by `bytes`.
     pub fn add(&self, bytes: usize) {
         self.account.memory.change(0, bytes);
         self.account.bytes.fetch_add(bytes, Relaxed);
         self.bytes.fetch_add(bytes, Relaxed);
     }
 
-    /// Gives all of it back.
+    /// Releases the whole reservation.
     pub fn clear(&self) {
         let bytes = self.bytes.swap(0, Relaxed);
         self.account.memory.change(bytes, 0);
@@ -251,10 +253,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn however_many_hoard_there_is_room_for_one_more_and_never_more_than_all() {
+    fn greedy_clients_stay_within_the_limit_and_leave_memory_for_a_new_one() {
         let memory = Memory::new(&Limits { client_bytes_max: 512 << 20, ..Limits::default() });
         let mut held = vec![0usize; 1000];
-        // Everyone takes in steps of 64 KiB for as long as there is room, and nobody gives anything back.
+        // Each client allocates 64 KiB at a time for as long as it may, and releases nothing.
         while held.iter().any(|&bytes| memory.has_room(bytes)) {
             for bytes in &mut held {
                 if memory.has_room(*bytes) {
@@ -275,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn large_replies_leave_room_for_smaller_ones() {
+    fn large_replies_leave_memory_for_smaller_ones() {
         let memory = Memory::new(&Limits { client_bytes_max: 140 << 20, ..Limits::default() });
         while memory.has_room_for_one(0, 2 << 20) {
             memory.change(0, 2 << 20);
@@ -283,10 +285,10 @@ mod tests {
         assert!(memory.has_room_for_one(0, 1 << 20));
     }
 
-    /// As many as the test of a whole node has, at their worst: nobody takes anything, and each has come only when those
-    /// before it have all that they get.
+    /// The worst case for the number of clients in the whole-node test: no client reads, and each connects only after the earlier
+    /// ones have taken all the memory that they can get.
     #[test]
-    fn those_who_come_first_leave_a_reply_for_each_of_the_others_and_one_more() {
+    fn early_clients_leave_memory_for_one_reply_to_each_later_client() {
         const REPLY_BYTES: usize = 1 << 20;
         let memory = Memory::new(&Limits { client_bytes_max: 512 << 20, ..Limits::default() });
         for hoarder in 0..200 {

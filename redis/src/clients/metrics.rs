@@ -1,7 +1,7 @@
-//! What the front ends count: requests by operation with their errors and durations, and connections.
+//! Front-end metrics: requests, errors and durations by operation, and connections.
 //!
-//! Counting one request is a handful of relaxed atomic additions, with no lock and no allocation, so that it can be
-//! done for every command.
+//! Counting a request takes a few relaxed atomic additions, with no lock and no allocation, so it is cheap enough for every
+//! command.
 
 use super::audit::Audit;
 use super::connection_limiter::ConnectionLimiter;
@@ -21,21 +21,21 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Methods that are counted.
+/// The gRPC methods that are counted.
 pub const GRPC_METHODS: [&str; 5] = ["get", "put", "delete", "batch", "scan"];
 
-/// What the front ends for clients share: counters, and the bounds on all of them together.
+/// State that the client front ends share: counters, and the limits that apply to all of them together.
 #[derive(Debug)]
 pub struct FrontMetrics {
-    /// Places for connections, of RESP and gRPC.
+    /// The connection limit, shared by RESP and gRPC.
     pub limiter: Arc<ConnectionLimiter>,
-    /// What clients hold.
+    /// The memory that clients hold.
     pub memory: Arc<Memory>,
-    /// Failed logins and the like.
+    /// The audit log and its counters.
     pub audit: Audit,
     resp: Vec<Operation>,
     grpc: Vec<Operation>,
-    /// Commands that were refused before they ran: unknown, unsupported, wrong number of arguments, too large.
+    /// Commands rejected before execution: unknown, unsupported, wrong number of arguments, or too large.
     pub refused: AtomicU64,
     /// `EXEC`s that executed slot by slot although the setting is `Atomic`.
     pub non_atomic_execs: AtomicU64,
@@ -43,21 +43,22 @@ pub struct FrontMetrics {
     pub connections: AtomicI64,
     /// RESP connections accepted since the start.
     pub accepted: AtomicU64,
-    /// RESP connections turned away because there were too many.
+    /// RESP connections rejected because of the connection limit.
     pub turned_away: AtomicU64,
     /// Bytes read from RESP connections.
     pub bytes_in: AtomicU64,
     /// Bytes written to RESP connections.
     pub bytes_out: AtomicU64,
-    /// Commands that read keys and have found something.
+    /// Read commands that found data.
     pub hits: AtomicU64,
-    /// The same that have found nothing.
+    /// Read commands that found nothing.
     pub misses: AtomicU64,
     /// gRPC connections open.
     pub grpc_connections: AtomicI64,
-    /// How far all this was when INFO's statistics began. Prometheus needs counters that never fall.
+    /// The counter values when the `INFO` statistics were last reset. The counters themselves are not reset, because Prometheus
+    /// needs them to be monotonic.
     before: Mutex<(Totals, Vec<Sample>)>,
-    /// How far all this was when it was looked at last, and how fast it had grown by then.
+    /// The time and totals of the last sample, and the rates that were computed then.
     lately: Mutex<(Instant, Totals, Rates)>,
 }
 
@@ -66,15 +67,15 @@ pub struct FrontMetrics {
 pub struct Operation {
     name: &'static str,
     errors: AtomicU64,
-    /// Refused before they ran.
+    /// Requests rejected before execution.
     rejected: AtomicU64,
     micros: AtomicU64,
-    /// One for each bound and one for what is above them all.
+    /// One bucket for each upper bound, and one for longer durations.
     buckets: [AtomicU64; BUCKET_MICROS.len() + 1],
 }
 
 impl FrontMetrics {
-    /// Counters at zero.
+    /// Creates the metrics with all counters at zero.
     #[must_use]
     pub fn new(limits: &Limits) -> Self {
         let resp = COMMANDS.iter().map(|spec| Operation::new(spec.name)).collect();
@@ -100,12 +101,12 @@ impl FrontMetrics {
         }
     }
 
-    /// Counters of a RESP command.
+    /// Returns the counters of a RESP command.
     pub(crate) fn resp(&self, spec: &Spec) -> &Operation {
         &self.resp[spec.index()]
     }
 
-    /// Counters of a gRPC method, by its place in [`GRPC_METHODS`].
+    /// Returns the counters of a gRPC method, by its index in [`GRPC_METHODS`].
     pub fn grpc(&self, method: usize) -> Option<&Operation> {
         self.grpc.get(method)
     }
@@ -131,12 +132,12 @@ impl FrontMetrics {
         *self.before.lock() = (self.totals_in_all(), self.samples_in_all());
     }
 
-    /// What is counted of all connections since statistics began.
+    /// Returns the totals over all connections since the statistics were last reset.
     pub fn totals(&self) -> Totals {
         self.totals_in_all().since(self.before.lock().0)
     }
 
-    /// Takes note of how fast it all grows. To be called every second or so.
+    /// Samples the totals and updates the rates. Call it about once a second.
     pub(crate) fn measure(&self) {
         let (now, totals) = (Instant::now(), self.totals_in_all());
         let mut lately = self.lately.lock();
@@ -144,12 +145,12 @@ impl FrontMetrics {
         *lately = (now, totals, rates);
     }
 
-    /// How fast it all grew when it was measured last.
+    /// Returns the rates as of the last sample.
     pub fn rates(&self) -> Rates {
         self.lately.lock().2
     }
 
-    /// The RESP commands that were sent since statistics began.
+    /// Returns the statistics of each RESP command that was received since they were last reset.
     pub fn samples(&self) -> Vec<Sample> {
         let mut samples = self.samples_in_all();
         samples.iter_mut().zip(&self.before.lock().1).for_each(|(sample, before)| sample.subtract(before));
@@ -177,7 +178,7 @@ impl Operation {
         }
     }
 
-    /// Counts one that was refused before it ran.
+    /// Counts a request that was rejected before execution.
     pub fn reject(&self) {
         self.rejected.fetch_add(1, Relaxed);
     }
@@ -268,7 +269,7 @@ mod tests {
     use prometheus_client::registry::Registry;
 
     #[test]
-    fn what_is_counted_is_told() {
+    fn recorded_requests_are_exported() {
         let mut registry = Registry::default();
         let metrics = Arc::new(FrontMetrics::new(&Limits::default()));
         registry.register_collector(Box::new(metrics.clone()));

@@ -1,4 +1,4 @@
-//! What the RESP and gRPC front ends share: limits on connections ([`connection_limiter`]) and [`memory`], client eviction, the
+//! Shared by the RESP and gRPC front ends: limits on connections ([`connection_limiter`]) and [`memory`], client eviction, the
 //! [`audit`] log and [`metrics`].
 
 pub mod audit;
@@ -13,13 +13,13 @@ use std::net::SocketAddr;
 use tokio::io::{AsyncRead, AsyncWrite, Interest, Ready};
 use tokio::net::TcpStream;
 
-/// The connection of a client.
+/// A client connection.
 pub trait ClientIo: AsyncRead + AsyncWrite + Send + Unpin + 'static {
-    /// Whether the client has closed its end, also while there is something to read that it sent before. `false` where that cannot
-    /// be told.
+    /// Whether the client has closed its sending side, even if unread input remains. Returns `false` if the transport cannot
+    /// detect this.
     fn is_read_closed(&self) -> bool;
 
-    /// Whether it is a sidecar, which goes on at another node for its own client. Known once something was read.
+    /// Whether the peer is a sidecar, which can fail its own client over to another node. This is known after the first read.
     fn is_sidecar(&self) -> bool {
         false
     }
@@ -32,11 +32,11 @@ impl ClientIo for TcpStream {
     }
 }
 
-/// Addresses of a connection's two ends, where they are known.
+/// The addresses of a connection's two endpoints, if known.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Ends {
-    /// Of the client.
+    /// The client's address.
     pub remote: Option<SocketAddr>,
-    /// What it connected to.
+    /// The address that the client connected to.
     pub local: Option<SocketAddr>,
 }

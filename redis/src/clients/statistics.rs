@@ -4,29 +4,29 @@
 pub const BUCKET_MICROS: [u64; 14] =
     [50, 100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 1_000_000, 5_000_000];
 
-/// What is counted of all connections.
+/// Counters summed over all connections.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Totals {
     /// Connections accepted.
     pub accepted: u64,
-    /// Connections turned away.
+    /// Connections rejected.
     pub turned_away: u64,
     /// Bytes read.
     pub bytes_in: u64,
     /// Bytes written.
     pub bytes_out: u64,
-    /// Commands carried out.
+    /// Commands executed.
     pub commands: u64,
-    /// Commands that read keys and have found something.
+    /// Read commands that found data.
     pub hits: u64,
-    /// The same that have found nothing.
+    /// Read commands that found nothing.
     pub misses: u64,
 }
 
-/// How much there was lately, a second.
+/// Recent rates, per second.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Rates {
-    /// Commands carried out.
+    /// Commands executed.
     pub commands: f64,
     /// Bytes read.
     pub bytes_in: f64,
@@ -34,18 +34,18 @@ pub struct Rates {
     pub bytes_out: f64,
 }
 
-/// What is counted of one command.
+/// The statistics of one command.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Sample {
-    /// Its name.
+    /// The command name.
     pub name: &'static str,
-    /// Time it took in all, in microseconds.
+    /// Total duration, in microseconds.
     pub micros: u64,
-    /// Refused before it ran.
+    /// Calls rejected before execution.
     pub rejected: u64,
-    /// Failed.
+    /// Calls that failed.
     pub errors: u64,
-    /// By duration: see [`BUCKET_MICROS`].
+    /// Number of calls by duration: see [`BUCKET_MICROS`].
     pub buckets: [u64; BUCKET_MICROS.len() + 1],
 }
 
@@ -64,7 +64,7 @@ impl Totals {
 }
 
 impl Rates {
-    /// Those at which the totals have grown within some seconds.
+    /// Computes the rates from the increase of the totals over `seconds`.
     pub(super) fn of(grown: Totals, seconds: f64) -> Self {
         let each = |count: u64| count as f64 / seconds.max(f64::EPSILON);
         Self { commands: each(grown.commands), bytes_in: each(grown.bytes_in), bytes_out: each(grown.bytes_out) }
@@ -72,12 +72,12 @@ impl Rates {
 }
 
 impl Sample {
-    /// How often it was carried out.
+    /// Returns how many times the command was executed.
     pub fn calls(&self) -> u64 {
         self.buckets.iter().sum()
     }
 
-    /// One line, as Redis tells it.
+    /// Formats the statistics as a line of `INFO commandstats`.
     pub fn line(&self) -> String {
         let calls = self.calls();
         let each = self.micros as f64 / calls.max(1) as f64;

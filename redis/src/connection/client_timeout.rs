@@ -1,7 +1,7 @@
-//! How long a client may take to log in, to complete a request, and to read its replies.
+//! Timeouts for a client to log in, to complete a request, and to read its replies.
 //!
-//! A connection that does nothing costs next to nothing and may stay. One that is in the middle of something holds
-//! memory, and a client with many such connections must not be able to do so for long.
+//! An idle connection costs almost nothing and may stay open. A connection in the middle of an operation holds memory, so a
+//! client must not be able to keep many connections in that state for long.
 
 use super::Connection;
 use super::input::InputState;
@@ -14,40 +14,40 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::time::{Instant, Sleep, sleep_until};
 
-/// What a client is waited for.
+/// The way in which a client has stalled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Stall {
-    /// To log in.
+    /// It has not logged in.
     #[error("authentication timed out")]
     Unauthenticated,
-    /// To send the rest of the request of this number.
+    /// It has not sent the rest of the request with this number.
     #[error("the client did not complete its request {0}")]
     Request(u64),
-    /// To continue a large transaction with the request of this number.
+    /// It has not continued a large transaction. The number is that of the expected request.
     #[error("the client did not continue its transaction with request {0}")]
     Transaction(u64),
-    /// To release memory that other clients need.
+    /// It holds memory that other clients need.
     #[error("evicted: the client held memory that other clients needed")]
     Evicted,
-    /// To take replies.
+    /// It is not reading its replies.
     #[error("the client did not read its replies in time")]
     Replies,
-    /// To take replies, while it has sent more requests than there is memory for.
+    /// It is not reading its replies, and has sent more requests than there is memory for.
     #[error("the client sent more requests than there is memory for before it read their replies")]
     RepliesWithoutMemory,
-    /// To take messages, of which some are lost now.
+    /// It is not reading its messages, and some have been lost.
     #[error("the client did not read the messages of its subscriptions in time")]
     Messages,
 }
 
-/// The clock of one connection.
+/// The stall timer of one connection.
 #[derive(Debug)]
 pub(crate) struct ClientTimeout {
     timeout: Duration,
-    /// A client that moves this many bytes is not stalled, and has its time anew.
+    /// A client that transfers this many bytes is making progress, which restarts the timeout.
     progress_bytes_min: u64,
     since: Option<Since>,
-    /// Armed when first needed; what it was armed for may be over when it fires.
+    /// Armed on first use. The stall that it was armed for may have ended by the time it fires.
     timer: Option<Pin<Box<Sleep>>>,
 }
 
@@ -55,23 +55,23 @@ pub(crate) struct ClientTimeout {
 struct Since {
     stall: Stall,
     at: Instant,
-    /// Bytes that had been moved by then.
+    /// Total bytes transferred when the stall began.
     moved: u64,
 }
 
 impl ClientTimeout {
-    /// Waits no longer than this for so many bytes.
+    /// Creates a timer that expires unless the client transfers `progress_bytes_min` bytes within `timeout`.
     pub(crate) fn new(timeout: Duration, progress_bytes_min: u64) -> Self {
         Self { timeout, progress_bytes_min, since: None, timer: None }
     }
 
-    /// Begins the time anew.
+    /// Restarts the timeout.
     pub(crate) fn restart(&mut self) {
         self.since = None;
     }
 
-    /// Ready when the client has been waited for too long. `stall` is what it is waited for now, and how many bytes it
-    /// has moved there since the connection began.
+    /// Ready when the client has stalled for longer than the timeout. `stall` is the current stall, if any, with the total bytes
+    /// that count as progress for it since the connection was opened.
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>, stall: Option<(Stall, u64)>) -> Poll<Stall> {
         let Some((stall, moved)) = stall else {
             self.since = None;
@@ -99,7 +99,7 @@ impl ClientTimeout {
 }
 
 impl<IO: ClientIo> Connection<'_, IO> {
-    /// Waits for the client while nothing can go on, and ends with an error once that has taken too long.
+    /// Called when the connection can make no progress. Waits for the client, and fails once it has stalled for too long.
     pub(super) fn poll_stalled(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.replies.is_write_deferred && self.session.user.is_some() {
             return Poll::Pending;
@@ -109,7 +109,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
         self.client_timeout.poll(cx, stall).map(|stall| Err(io::Error::new(io::ErrorKind::TimedOut, stall)))
     }
 
-    /// Reads on while nothing can begin, if the client seems to take no reply before it has sent all its requests.
+    /// Keeps reading requests although none can start, if the client seems to send its whole pipeline before it reads any reply.
     fn poll_read_ahead(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         let waits = self.input.reading == InputState::Open
             && self.session.user.is_some()
@@ -122,7 +122,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
                 if self.server.memory.is_much(held_bytes) {
                     return Err(io::Error::new(io::ErrorKind::OutOfMemory, Stall::RepliesWithoutMemory));
                 }
-                // Others may need theirs for a short time only.
+                // Other clients may need their memory only briefly, so try again later.
                 self.read_ahead_timeout.restart();
                 continue;
             }
@@ -132,7 +132,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
         Ok(())
     }
 
-    /// What the client is waited for when nothing can go on, and the bytes it has moved there.
+    /// Returns what the connection is waiting for the client to do, with the total bytes that count as progress for it.
     fn stall(&self) -> Option<(Stall, u64)> {
         if self.session.user.is_none() {
             return Some((Stall::Unauthenticated, 0));
@@ -157,7 +157,8 @@ mod tests {
 
     const TIMEOUT: Duration = Duration::from_secs(60);
 
-    /// Waits a second at a time; after how many seconds it was too long, if it was within 1,000.
+    /// Advances time one second at a time. Returns the second in which the timeout expired, or `None` if it did not within 1,000
+    /// seconds.
     async fn lasts(mut stall: impl FnMut(u64) -> Option<(Stall, u64)>) -> Option<u64> {
         let mut client_timeout = ClientTimeout::new(TIMEOUT, 16 << 10);
         for second in 0..1000 {
@@ -172,7 +173,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_moves_little_is_ended_and_who_moves_much_is_not() {
+    async fn timeout_expires_only_without_enough_progress() {
         assert_eq!(lasts(|_| None).await, None);
         assert_eq!(lasts(|_| Some((Stall::Unauthenticated, 0))).await, Some(60));
         assert_eq!(lasts(|second| Some((Stall::Request(7), second))).await, Some(60));

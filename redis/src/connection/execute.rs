@@ -1,4 +1,4 @@
-//! Carrying out commands: key by key, or all of their keys in one step ([`program`]).
+//! Executes commands, either key by key or atomically on all their keys ([`program`]).
 
 mod blocking;
 pub(super) mod plan;
@@ -22,28 +22,28 @@ use std::collections::HashSet;
 use std::slice::from_mut;
 use transaction::{exec, watch};
 
-/// Carries out commands that begin together: one, several GETs, or several changes of one key.
+/// Executes a batch of commands: a single command, several GETs, or several changes to one key.
 pub(super) async fn run(server: &Server, client: &Client, commands: &mut [Command]) {
     let [command] = commands else { return run_without_blocking(server, commands).await };
     let outcome = match (command.spec.id, command.plan) {
         (Id::Watch, _) => Box::pin(watch(server, command)).await,
         (Id::Exec, _) => Box::pin(exec(server, command)).await,
-        // It is answered, and confirmed once other nodes know who listens.
+        // The reply is already computed, but is held back until other nodes know of the subscription.
         (Id::Subscribe | Id::Psubscribe | Id::Client, _) => return server.store.announce_listeners().await,
-        // XREADGROUP looks for something to take before it writes, whether it waits or not.
+        // XREADGROUP checks for new entries before it writes, even if it does not block.
         (Id::Xreadgroup, _) | (_, Plan::Wait) => Box::pin(blocking::wait(server, client, command)).await,
         _ => return run_without_blocking(server, commands).await,
     };
     command.outcome = Some(outcome);
 }
 
-/// The same for commands that find nothing to wait for, or may not wait, as within a transaction.
+/// Executes a batch of commands without blocking: they either have no need to block or must not, as inside a transaction.
 async fn run_without_blocking(server: &Server, commands: &mut [Command]) {
     let Some(Command { spec, plan, arguments, .. }) = commands.first() else { return };
     let is_in_one_step = match plan {
         Plan::Program => true,
         Plan::Wait => spec.access == Access::Write,
-        // What a change has done to its key is known where programs run.
+        // Keyspace events need a program, because only the node that runs it knows what a change did to its key.
         _ => {
             server.broker.events.is_any()
                 && spec.access == Access::Write
@@ -58,7 +58,7 @@ async fn run_without_blocking(server: &Server, commands: &mut [Command]) {
     }
 }
 
-/// The reply to a GET, if the store need not wait for anything. `None`: it has to be [run](run).
+/// Returns the reply to a GET if the store can answer without waiting. With `None`, the command has to be [run](run).
 pub(super) fn try_get(server: &Server, Command { spec, arguments, scope, .. }: &Command) -> Option<Reply> {
     let key = arguments.get(1).filter(|_| spec.id == Id::Get)?;
     let found = Store::new(&*server.store, *scope).try_read(key)?;
@@ -69,7 +69,7 @@ fn string(found: &Found) -> Result<Reply, CommandError> {
     Ok(found.string()?.map_or(Reply::Null, Reply::Bulk))
 }
 
-/// Reads strings.
+/// Executes a batch of GETs.
 async fn get_all(server: &Server, commands: &mut [Command]) {
     let store = Store::new(&*server.store, commands[0].scope);
     let found = store.read_all(commands.iter().map(|command| command.arguments[1].clone()).collect()).await;
@@ -78,7 +78,7 @@ async fn get_all(server: &Server, commands: &mut [Command]) {
     }
 }
 
-/// Carries out a command that reads or writes each of its keys for itself.
+/// Executes a command that reads or writes each of its keys independently.
 async fn per_key(server: &Server, command: &mut Command) -> Result<Reply, CommandError> {
     let Command { spec, arguments, scope, .. } = &*command;
     match spec.id {
@@ -92,23 +92,23 @@ async fn per_key(server: &Server, command: &mut Command) -> Result<Reply, Comman
         _ => {}
     }
     let walks = spec.access == Access::All || spec.id == Id::Cluster;
-    // It is never closed, so there always is a turn.
+    // The semaphore is never closed, so acquiring a permit cannot fail.
     let turn = if walks { server.walks.acquire().await.ok() } else { None };
     for _ in 0..2 {
         let store = Store { inner: &*server.store, scope: *scope, user: command.user.as_deref() };
         match dispatch::carry_out(&store, spec, arguments).await {
-            // A collection has changed while its pages were read.
+            // A collection changed while its pages were being read.
             Err(CommandError::MissingPages) => {}
             reply => return reply,
         }
     }
     drop(turn);
-    // There nothing changes meanwhile.
+    // Fall back to a transaction, during which the collection cannot change.
     Box::pin(run_in_one_transaction(server, from_mut(command))).await;
     Ok(command.take_reply())
 }
 
-/// Carries out a command that [depends on nothing](is_plain_write), and tells what it has done to its keys.
+/// Executes a [plain write](is_plain_write), and publishes its keyspace events.
 async fn write_and_tell(server: &Server, command: &Command) -> Result<Reply, CommandError> {
     let Command { spec, arguments, scope, .. } = command;
     let store = Store::new(&*server.store, *scope);
@@ -132,13 +132,13 @@ async fn write_and_tell(server: &Server, command: &Command) -> Result<Reply, Com
 mod tests {
     use super::*;
 
-    /// Size of the future that a function returns, which is not called.
+    /// Returns the size of the future that a function returns, without calling the function.
     fn bytes_of<A, F>(_function: impl FnOnce(A) -> F) -> usize {
         size_of::<F>()
     }
 
     #[test]
-    fn a_command_under_way_takes_little_memory() {
+    fn future_of_a_running_command_is_small() {
         let run = |(server, client): (&'static Server, &'static Client)| run(server, client, &mut []);
         let bytes = bytes_of(run);
         assert!(bytes <= 2000, "{bytes} bytes are moved for every command, and kept by every connection");

@@ -1,4 +1,4 @@
-//! What a client sends, from the socket to single requests.
+//! A connection's input: reads from the socket and splits the data into requests.
 
 use crate::config::Limits;
 use crate::protocol::parse::{ProtocolError, Request, RequestParser};
@@ -9,36 +9,37 @@ use std::pin::pin;
 use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncReadExt};
 
-/// Arguments are slices of what was read. In pieces, so that one that is kept does not keep all. In bytes.
+/// Size of a read-ahead chunk, in bytes. Arguments are slices of the buffer, so chunks prevent one retained argument from
+/// retaining all input.
 const PIECE_BYTES: usize = 256 << 10;
-/// Least room for a read of a piece, in bytes.
+/// Minimum spare capacity for a read into a chunk, in bytes.
 const PIECE_ROOM_BYTES_MIN: usize = 16 << 10;
-/// What is read at once: little while the client sends little or has not logged in, more while it sends much. In bytes.
+/// Bounds of the read size, in bytes. It is small while the client sends little or has not logged in, and grows with the traffic.
 const READ_BYTES_MIN: usize = 4 << 10;
 const READ_BYTES_MAX: usize = 256 << 10;
 
-/// What is still done with what a client sends.
+/// Whether a connection's input is still read and executed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum InputState {
     Open,
-    /// Nothing more is read; what was read is carried out.
+    /// Nothing more is read, but requests that were already read are executed.
     Ended,
-    /// What was read and not yet begun is dropped.
+    /// Nothing more is read, and requests that have not started are dropped.
     Closed,
 }
 
-/// What a client has sent and was not carried out yet.
+/// Input from a client that has not been executed yet.
 pub(super) struct Input {
     pub(super) reading: InputState,
     pub(super) parser: RequestParser,
-    /// What was read and not parsed.
+    /// Bytes that have been read but not parsed.
     pub(super) unparsed: BytesMut,
-    /// Whether that is less than a request.
+    /// Whether `unparsed` contains no complete request.
     pub(super) needs_more: bool,
-    /// How much is read at once.
+    /// The current read size.
     read_bytes: usize,
     pub(super) ahead: ReadAhead,
-    /// Bytes read since the connection began.
+    /// Total bytes read from the connection.
     pub(super) received: u64,
 }
 
@@ -49,12 +50,12 @@ impl Input {
         Self { reading, parser, unparsed, needs_more: true, read_bytes, ahead, received: 0 }
     }
 
-    /// Memory that it takes, in bytes.
+    /// Returns the memory used, in bytes.
     pub(super) fn held_bytes(&self) -> usize {
         self.unparsed.capacity().max(self.parser.held_bytes()) + self.ahead.held_bytes()
     }
 
-    /// Whether a part of a request has come.
+    /// Whether a request has been partly received.
     pub(super) fn is_within_request(&self) -> bool {
         !self.unparsed.is_empty() || self.parser.is_within_request()
     }
@@ -65,10 +66,10 @@ impl Input {
         Ok(next)
     }
 
-    /// Reads what has come while nothing can begin. Ready with 0: the client sends nothing more.
+    /// Reads available input into the read-ahead buffer, while no command can start. Returns 0 at the end of the input.
     ///
     /// # Errors
-    /// The socket's.
+    /// Fails if reading from the socket fails.
     pub(super) fn poll_read_ahead<IO: AsyncRead + Unpin>(
         &mut self,
         io: &mut IO,
@@ -80,11 +81,11 @@ impl Input {
         })
     }
 
-    /// Reads what has come, or takes what was read ahead. Ready with 0: the client sends nothing more. `is_idle`: nothing of it is
-    /// under way.
+    /// Takes input from the read-ahead buffer, or else reads from the socket. Returns 0 at the end of the input. `is_idle` means
+    /// that the connection has no command in flight.
     ///
     /// # Errors
-    /// The socket's.
+    /// Fails if reading from the socket fails.
     pub(super) fn poll_read<IO: AsyncRead + Unpin>(
         &mut self,
         io: &mut IO,
@@ -104,14 +105,14 @@ impl Input {
         let room = self.unparsed.capacity() - self.unparsed.len();
         let read = pin!(io.read_buf(&mut self.unparsed)).poll(cx);
         if let Poll::Ready(Ok(bytes)) = read {
-            // A read that fills its room says that more is waiting.
+            // A read that fills the buffer suggests that more data is waiting.
             self.read_bytes =
                 if bytes == room { self.read_bytes * 2 } else { self.read_bytes - self.read_bytes / 4 };
             self.read_bytes = self.read_bytes.clamp(READ_BYTES_MIN, read_bytes_max);
             self.received += bytes as u64;
             self.needs_more = false;
         } else if self.unparsed.is_empty() && room > 4 * READ_BYTES_MIN && is_idle {
-            // Thousands of idle connections shall not keep the room that a busy moment needed.
+            // Thousands of idle connections must not retain the buffers that they needed during a burst.
             self.unparsed = BytesMut::new();
             self.read_bytes = READ_BYTES_MIN;
         }
@@ -119,29 +120,29 @@ impl Input {
     }
 }
 
-/// Requests that were read because the client takes no replies before it has sent all of them, and were not looked at.
+/// Unparsed requests that were read ahead, because the client reads no replies until it has sent its whole pipeline.
 ///
-/// Many clients send a whole pipeline before they read the first reply. If nothing more were read from them, they would wait for
-/// room to send, and the server for them to read. So their requests are read and kept as they are; commands begin when replies
-/// are taken. Clients that take replies while they send are not read ahead of: they slow down instead.
+/// Many clients work that way. If the server stopped reading, the client would block on sending while the server waits for it to
+/// read: a deadlock. So the requests are buffered unparsed, and their commands start as the client reads replies. Clients that
+/// read while they send get backpressure instead.
 #[derive(Debug, Default)]
 pub(super) struct ReadAhead {
     pieces: VecDeque<BytesMut>,
     held_bytes: usize,
-    /// The client sends nothing more.
+    /// Whether the end of the input has been reached.
     ended: bool,
 }
 
 impl ReadAhead {
-    /// Memory that it takes, in bytes.
+    /// Returns the memory used, in bytes.
     pub(super) fn held_bytes(&self) -> usize {
         self.held_bytes
     }
 
-    /// Reads what has come, a piece at most. Ready with 0: the client sends nothing more.
+    /// Reads at most one chunk of available input. Returns 0 at the end of the input.
     ///
     /// # Errors
-    /// The socket's.
+    /// Fails if reading from the socket fails.
     pub(super) fn poll_read<IO: AsyncRead + Unpin>(
         &mut self,
         io: &mut IO,
@@ -164,8 +165,8 @@ impl ReadAhead {
         Poll::Ready(Ok(bytes))
     }
 
-    /// Puts the piece that was read first behind `input`. Returns its length, as a read does; `None`: there is nothing, and
-    /// the socket is to be read.
+    /// Appends the oldest chunk to `input`, and returns its length like a read does. Returns `None` if nothing is buffered and
+    /// the socket has to be read.
     pub(super) fn take(&mut self, input: &mut BytesMut) -> Option<usize> {
         let Some(piece) = self.pieces.pop_front() else { return self.ended.then_some(0) };
         let bytes = piece.len();
@@ -185,7 +186,7 @@ mod tests {
     use tokio::io::AsyncWriteExt;
 
     #[tokio::test]
-    async fn what_was_read_comes_back_in_order_and_then_the_end() {
+    async fn read_ahead_returns_data_in_order_and_then_eof() {
         let sent: Vec<u8> = (0..1_000_000_u32).flat_map(u32::to_be_bytes).take(3 * PIECE_BYTES + 7).collect();
         let (mut near, mut far) = tokio::io::duplex(1000);
         let sending = sent.clone();

@@ -1,7 +1,7 @@
-//! A connection's memory: what it holds, and whether it may start another command.
+//! A connection's memory accounting, which decides whether it may start another command.
 //!
-//! The size of a reply is unknown until it arrives. An estimate only paces the connection. What bounds it is the window of commands in
-//! flight, its share of the bytes that are really held, and [eviction](crate::clients::eviction).
+//! The size of a reply is unknown until it arrives, so an estimate can only pace the connection. The actual bounds are the window
+//! of commands in flight, the connection's share of the memory in use, and [eviction](crate::clients::eviction).
 
 use super::Connection;
 use crate::clients::ClientIo;
@@ -26,8 +26,8 @@ const WINDOW_MIN: usize = 1;
 const UNAUTHENTICATED_REPLY_BYTES_MAX: usize = 4 << 10;
 /// Interval at which a waiting command checks for free memory.
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(5);
-/// It waits for the request timeout divided by this, unless stalled clients hold the memory. Waiting commands all run in the end, which is
-/// wasted work while other nodes are down.
+/// A command waits for memory for the request timeout divided by this, or for the full timeout if stalled clients hold the
+/// memory. The wait is short because all waiting commands eventually execute, which is wasted work while other nodes are down.
 pub(super) const WAIT_DIVISOR: u32 = 5;
 
 const CLIENTS_FULL: RequestError =
@@ -35,11 +35,11 @@ const CLIENTS_FULL: RequestError =
 
 /// The memory accounting of one connection.
 pub(super) struct Budget {
-    /// What it has added to the server's total.
+    /// The bytes that this connection has added to the server's total.
     pub(super) counted_bytes: usize,
     /// Size of the incomplete request when it was last admitted.
     admitted_bytes: usize,
-    /// Size of a large recent reply: the estimate for each command in flight. `None`: there was no reply yet.
+    /// Size of a large recent reply, used as the estimate for each command in flight. `None` before the first reply.
     typical_bytes: Option<usize>,
     /// How many commands that return data may be in flight. It grows by one with each reply, as in TCP's slow start.
     window: usize,
@@ -47,7 +47,7 @@ pub(super) struct Budget {
     pub(super) candidate: Candidate,
 }
 
-/// The next command's wait for memory.
+/// The state of the next command while it waits for memory.
 pub(super) struct Waiting {
     since: Instant,
     timeout: Duration,
@@ -200,7 +200,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
         self.publish_statistics();
     }
 
-    /// Reports the memory that only the client can release. `own_bytes`: everything except replies and messages.
+    /// Reports the memory that only the client can release. `own_bytes` covers everything except replies and messages.
     fn report_pinned(&self, own_bytes: usize, message_bytes: usize) {
         let (memory, candidate) = (&self.server.memory, &self.budget.candidate);
         let transferred_bytes = self.input.received + self.replies.sent;
@@ -220,7 +220,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
             bytes += incomplete_bytes;
         }
         pin(bytes, bytes);
-        // This client reads its replies, and what others pin has shrunk its share.
+        // This client reads its replies, but the memory that other clients pin has shrunk its share.
         if memory.is_nearly_full() && self.is_held_up() {
             memory.evictor.reclaim();
         }

@@ -1,4 +1,4 @@
-//! What a client is told without having asked for it just now: messages that it listens for, and which of its copies to forget.
+//! Push messages: pub/sub messages, and invalidations for client-side caching.
 
 use super::Connection;
 use super::client_timeout::Stall;
@@ -12,12 +12,12 @@ use bytes::Bytes;
 use std::io;
 use std::task::Context;
 
-/// Most bytes of output to which messages are added; the others wait in the mailbox.
+/// Messages are added to the output only while it is smaller than this, in bytes. The rest stay in the mailbox.
 const MESSAGES_BYTES_MAX: usize = 256 << 10;
 
 impl<IO: ClientIo> Connection<'_, IO> {
-    /// Notes of a client that keeps copies what it reads by a command, as far as it keeps that, and what it is to forget since the command
-    /// writes it.
+    /// For a client with tracking enabled, records the keys that a command reads (if the client caches them) and the keys that it
+    /// writes (which must be invalidated).
     pub(super) fn note_keys(&mut self, command: &Command) {
         let (keeps, tracking) = (self.session.tracking.keeps_next(), &mut self.session.tracking);
         if tracking.wishes.kept.is_none() {
@@ -36,10 +36,11 @@ impl<IO: ClientIo> Connection<'_, IO> {
         }
     }
 
-    /// Moves messages that the client listens for to the output, as long as it takes them.
+    /// Moves messages from the mailbox to the output, as fast as the client reads them.
     ///
     /// # Errors
-    /// It has taken so few that others were lost. As in Redis, the connection ends: a client that notices can connect anew.
+    /// Fails if the mailbox has overflowed and messages were lost. The connection is then closed, as in Redis, so that the client
+    /// notices and can reconnect.
     pub(super) fn encode_messages(&mut self) -> io::Result<()> {
         if !self.session.may_get_messages() {
             return Ok(());
@@ -60,22 +61,22 @@ impl<IO: ClientIo> Connection<'_, IO> {
         Ok(())
     }
 
-    /// Whether there is something to tell the client that it has not asked for.
+    /// Whether any messages or invalidations are waiting to be sent.
     pub(super) fn has_more_to_tell(&self) -> bool {
         self.has_messages() || self.session.tracking.changed.as_ref().is_some_and(|changed| changed.bytes() > 0)
     }
 
-    /// Whether there are messages that may be sent: not before the client has been told that it listens.
+    /// Whether there are messages that may be sent. They are held back until the subscription has been confirmed to the client.
     pub(super) fn has_messages(&self) -> bool {
         self.session.may_get_messages()
             && self.client.mailbox.bytes() > 0
             && self.replies.first >= self.session.subscriptions.confirmed_from
     }
 
-    /// Tells a client that keeps copies which of them to forget, or the connection that it has named for that.
+    /// Sends invalidations to a tracking client, or to the connection that it redirects them to.
     ///
     /// # Errors
-    /// As with [messages](Self::encode_messages).
+    /// Fails if the queue of invalidations has overflowed, as for [messages](Self::encode_messages).
     pub(super) fn encode_forgotten(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         let changed = self.session.tracking.changed.as_ref();
         if changed.is_some_and(|changed| changed.is_full()) {

@@ -1,11 +1,11 @@
-//! The way of a request through its connection.
+//! The path of a request through its connection.
 //!
-//! 1. It is read ([`input`]) and checked, and answered if it needs no store ([`requests`]).
-//! 2. It waits for room for its reply ([`memory`]) and for those before it that touch its keys ([`order`]).
-//! 3. The store carries it out ([`execute`]), side by side with others ([`running`]).
-//! 4. Replies go out in the order of their requests ([`replies`]), with [`messages`] in between.
+//! 1. It is read ([`input`]) and validated, and answered immediately if it does not need the store ([`requests`]).
+//! 2. It waits for memory for its reply ([`memory`]), and for earlier commands that touch its keys ([`order`]).
+//! 3. It is executed on the store ([`execute`]), concurrently with other commands ([`running`]).
+//! 4. Replies are sent in request order ([`replies`]), interleaved with [`messages`].
 //!
-//! A client that does not read its replies has no further commands executed until it does. It is disconnected after a timeout
+//! If a client does not read its replies, no more of its commands are executed until it does. It is disconnected after a timeout
 //! ([`client_timeout`]), or earlier if other clients need its memory.
 
 pub(crate) mod client_timeout;
@@ -39,21 +39,21 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A client that moves this many bytes while it is waited for has its time anew.
+/// Transferring this many bytes restarts a client's stall timeout.
 const PROGRESS_BYTES_MIN: u64 = 16 << 10;
-/// A client that has taken no byte of its replies for so long may be one that sends all its requests first.
+/// A client that has read no reply bytes for this long may be sending its whole pipeline first.
 const READ_AHEAD_AFTER: Duration = Duration::from_millis(100);
-/// Most commands that a connection takes before others have their turn, and so have streams between nodes.
+/// Maximum number of commands that a connection starts before it yields to other connections and to the streams between nodes.
 const COMMANDS_IN_TURN: u64 = 128;
 
-/// One connection, with an owner for each part of the way.
+/// One connection, with a field for each stage of the request path.
 struct Connection<'a, IO> {
     io: &'a mut IO,
     server: &'a Server,
     client: &'a Arc<Client>,
     session: Session,
     input: Input,
-    /// A command that waits for room for its reply, or for all before it to end, and so does all that follows it.
+    /// A command that waits for memory for its reply, or for earlier commands to finish. All later requests wait behind it.
     held_back: Option<Command>,
     budget: Budget,
     order: Order,
@@ -63,10 +63,11 @@ struct Connection<'a, IO> {
     read_ahead_timeout: ClientTimeout,
 }
 
-/// Serves one connection until the client or the server ends it, and all replies are written.
+/// Serves one connection until the client or the server closes it and all replies are written.
 ///
 /// # Errors
-/// The socket's. Commands under way are dropped: their writes may have been stored.
+/// Fails if the socket fails, or if the client stalls or is evicted. Commands in flight are then dropped, but their writes may
+/// have been stored.
 pub(crate) async fn serve<IO: ClientIo>(io: &mut IO, server: &Server, client: &Arc<Client>) -> io::Result<()> {
     let limits = server.store.limits();
     let mut session = Session::default();
@@ -100,9 +101,9 @@ impl<IO> Drop for Connection<'_, IO> {
 }
 
 impl<IO: ClientIo> Connection<'_, IO> {
-    /// Does all that can be done now. Ready when the connection has ended.
+    /// Makes as much progress as possible. Ready when the connection has ended.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // Woken by a message, and when the connection is to end.
+        // The mailbox wakes this task for a new message, and when the connection has to close.
         self.client.mailbox.register(cx.waker());
         if self.budget.candidate.is_evicted(cx) {
             return Poll::Ready(Err(io::Error::new(io::ErrorKind::OutOfMemory, Stall::Evicted)));
@@ -133,7 +134,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
                 continue;
             }
             if self.held_back.is_some() && self.holds_nothing() {
-                // Others hold the room that it waits for, and nothing else would wake it.
+                // Other connections hold the memory that this command needs, so nothing else would wake this task.
                 ready!(self.poll_room(cx));
                 continue;
             }
@@ -144,18 +145,18 @@ impl<IO: ClientIo> Connection<'_, IO> {
             if nothing_came && self.closes() {
                 self.input.reading = InputState::Ended;
             } else if nothing_came || self.is_held_up() {
-                // Woken by the socket, or by a command that ends.
+                // The socket or a finishing command wakes this task.
                 return Poll::Pending;
             }
         }
     }
 
-    /// Reads on, unless there are requests that have yet to be taken.
+    /// Reads more input, unless earlier requests are still waiting to start.
     fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.input.reading == InputState::Open && self.input.needs_more && !self.is_held_up() {
             let read = ready!(self.input.poll_read(self.io, cx, self.order.commands == 0));
             if read.is_err() {
-                // Replies that were put off may still reach a client that has closed its half.
+                // Deferred replies may still reach a client that has only half-closed its connection.
                 let _ = self.replies.poll_write(self.io, cx)?;
             }
             let bytes = read?;
@@ -168,8 +169,9 @@ impl<IO: ClientIo> Connection<'_, IO> {
         Poll::Ready(Ok(()))
     }
 
-    /// Takes requests to the store until there are no more, or the turn ends with the one before this number. One waits with all behind
-    /// it for room for its reply and for its place among those under way, then alone for others on its keys, and for the store.
+    /// Starts requests until none is left or the command number reaches `end_of_turn`. While a command waits for reply memory or
+    /// for admission, it holds up all later ones. Once admitted, it waits independently for earlier commands on its keys, and
+    /// then for the store.
     fn take_requests(&mut self, end_of_turn: u64) {
         let mut now = None;
         while self.replies.next_number() < end_of_turn
@@ -192,7 +194,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
         }
     }
 
-    /// Answers a read at once, if no command under way touches its key and the store need not ask others.
+    /// Answers a read immediately, if no command in flight touches its key and the store need not query other nodes.
     fn try_answer(&mut self, command: &Command, since: Instant) -> Option<Reply> {
         let reply =
             if self.order.is_free(command) { execute::try_get(self.server, command)? } else { return None };
@@ -200,18 +202,18 @@ impl<IO: ClientIo> Connection<'_, IO> {
         Some(reply)
     }
 
-    /// Whether requests wait for what is under way, or for the client to take replies.
+    /// Whether new requests have to wait for commands in flight, or for the client to read replies.
     fn is_held_up(&self) -> bool {
         self.held_back.is_some() || !self.may_take()
     }
 
-    /// Whether they need not any more.
+    /// Whether requests that were held up can now start.
     fn may_resume(&self) -> bool {
         let may_begin = |command| self.has_room_for_reply(command) && self.order.has_place(command);
         self.may_take() && self.held_back.as_ref().is_none_or(may_begin)
     }
 
-    /// Gives the next reply its place. `None`: it comes later.
+    /// Appends the next reply to the queue. `None` reserves its position for a reply that arrives later.
     fn queue_reply(&mut self, reply: Option<Reply>) {
         if let Some(reply) = &reply {
             self.server.note_error(reply);
@@ -220,11 +222,11 @@ impl<IO: ClientIo> Connection<'_, IO> {
         self.replies.push(self.session.protocol, silent, reply);
     }
 
-    /// Puts the reply of a command that was carried out in its place, and begins what has waited for that command alone.
+    /// Stores the reply of a finished command, and starts the commands that were waiting only for it.
     fn complete(&mut self, mut command: Command, since: Instant) {
         let begin = self.order.leave(&command);
         if matches!(command.outcome, Some(Err(CommandError::Unanswered))) {
-            // The connection ends before a command that has waited alone, and whatever was sent behind it.
+            // Close the connection without answering this blocking command, which ran exclusively, or anything sent after it.
             self.replies.drop_from(command.number);
             self.held_back = None;
             self.input.reading = InputState::Closed;
@@ -240,7 +242,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
         begin.into_iter().for_each(|commands| self.running.begin(commands, Instant::now()));
     }
 
-    /// Counts a command that has ended, and notes it if it was slow.
+    /// Records a finished command in the metrics, and in the slow log if it was slow.
     fn account(&mut self, command: &Command, since: Instant, reply: &Reply) {
         let (took, Command { spec, arguments, .. }) = (since.elapsed(), command);
         self.server.metrics.resp(spec).record(took, reply.is_error());
@@ -254,7 +256,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
         }
     }
 
-    /// Whether the server ends and this connection has nothing under way.
+    /// Whether the server is shutting down and this connection has nothing in flight.
     fn closes(&self) -> bool {
         self.client.closes()
             && self.order.commands == 0
@@ -262,8 +264,8 @@ impl<IO: ClientIo> Connection<'_, IO> {
             && !self.input.is_within_request()
     }
 
-    /// Notices that the server ends the connection, and that the client has left while a command waits, whatever it has sent behind.
-    /// As in Redis, nothing of that begins.
+    /// Detects that the server is closing the connection, or that a blocked client has disconnected, even with unread requests
+    /// pending. In the second case those requests are never executed, as in Redis.
     fn notice_end(&mut self) {
         if self.input.reading == InputState::Open && self.client.is_stopped() {
             self.input.reading = InputState::Ended;

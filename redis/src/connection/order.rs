@@ -1,8 +1,8 @@
-//! The order of commands that one connection has under way.
+//! Orders the commands that one connection has in flight.
 //!
-//! They run side by side, yet must take effect as if one after the other. They do if a command waits for those before it that
-//! write one of its keys, and a write also for those that read one. So each key has a queue, and a command begins once it is at the
-//! head of those of all its keys; others go on meanwhile.
+//! They execute concurrently, but must take effect as if they ran sequentially. That holds if each command waits for earlier
+//! writes to its keys, and each write also waits for earlier reads. So each key has a queue, and a command starts once it is at
+//! the head of the queues of all its keys. Commands on other keys proceed meanwhile.
 
 use crate::catalogue::sort_options::reads_other_keys;
 use crate::catalogue::table::{Access, Id, Spec};
@@ -14,30 +14,31 @@ use std::collections::hash_map::{Entry, RandomState};
 use std::collections::{HashMap, VecDeque};
 use std::hash::BuildHasher;
 
-/// Most commands on a key that begin together, and bytes of their requests.
+/// Maximum number of commands on one key that are batched together, and maximum total size of their requests.
 const JOINED_MAX: usize = 256;
 const JOINED_BYTES_MAX: usize = 256 << 10;
 
-/// Commands under way, and those that wait for them to give their keys free.
+/// The commands in flight on a connection, including those that wait for others to release their keys.
 #[derive(Debug, Default)]
 pub(super) struct Order {
     state: RandomState,
     keys: HashMap<u64, CommandsOfKey, FxBuildHasher>,
-    /// Commands that wait for keys, by number, and for how many.
+    /// Commands that wait for keys, by command number, each with the number of keys that it still waits for.
     waiting: HashMap<u64, (usize, Command), FxBuildHasher>,
-    /// How many there are.
+    /// Number of commands in flight, running or waiting.
     pub(super) commands: usize,
-    /// Those of them that [return data](Command::returns_data).
+    /// Number of those commands that [return data](Command::returns_data).
     pub(super) data_commands: usize,
-    /// Those that write keys.
+    /// Number of those commands that write keys.
     writes: usize,
-    /// Those that may touch keys which they do not name.
+    /// Number of those commands that may touch keys which they do not name.
     scripts: usize,
-    /// Whether there is one that touches all keys, and nothing beside it.
+    /// Whether a command that touches all keys is in flight. It is then the only one.
     pub(super) is_exclusive: bool,
-    /// Whether there is one that [changes the session](Command::changes_session). What is behind it is not parsed before.
+    /// Whether a command that [changes the session](Command::changes_session) is in flight. Later requests are not parsed until
+    /// it finishes.
     pub(super) changes_session: bool,
-    /// Bytes of their requests.
+    /// Total size of the requests in flight, in bytes.
     pub(super) request_bytes: usize,
 }
 
@@ -45,12 +46,12 @@ pub(super) struct Order {
 struct CommandsOfKey {
     readers: usize,
     writer: bool,
-    /// Numbers of waiting commands, in their order.
+    /// Numbers of the waiting commands, in request order.
     queue: VecDeque<(u64, Access)>,
 }
 
 impl CommandsOfKey {
-    /// Takes the key for one more command, if those that have it allow.
+    /// Tries to lock the key for one more command: shared for a read, exclusive for a write.
     fn take(&mut self, access: Access) -> bool {
         let writes = access == Access::Write;
         if self.writer || (writes && self.readers > 0) {
@@ -63,10 +64,10 @@ impl CommandsOfKey {
 }
 
 impl Order {
-    /// Which keys a command touches.
+    /// Returns the keys that a command touches.
     pub(super) fn touched(&self, spec: &Spec, arguments: &[Bytes]) -> Touched {
         if matches!(spec.id, Id::Publish | Id::Spublish) {
-            // Messages of one channel stay in their order.
+            // Messages on the same channel must stay in order.
             return Touched::Channel(self.state.hash_one(&arguments[1]));
         }
         if matches!(spec.id, Id::Sort | Id::SortRo) && reads_other_keys(arguments) {
@@ -85,7 +86,7 @@ impl Order {
         }
     }
 
-    /// Which keys a transaction touches: those of its commands, and others.
+    /// Returns the keys that a transaction touches: those of its commands, plus `others`.
     pub(super) fn touched_by_all<'a>(
         &self,
         commands: impl Iterator<Item = &'a Command>,
@@ -106,8 +107,8 @@ impl Order {
         if names_all { Touched::Many(hashes) } else { Touched::Named(hashes) }
     }
 
-    /// Whether a command may take its place: what touches all keys, only while nothing else is here, and nothing else while that is.
-    /// Scripts go on beside scripts alone. Workers of queues send many at once on a connection, which name what they depend on.
+    /// Whether a command can be admitted. A command that touches all keys runs exclusively. Scripts run concurrently only with
+    /// other scripts: job queue workers pipeline many scripts on one connection, and those name the keys that they depend on.
     pub(super) fn has_place(&self, command: &Command) -> bool {
         match command.touched {
             Touched::All => self.commands == 0,
@@ -117,13 +118,13 @@ impl Order {
         }
     }
 
-    /// Whether no command under way touches the keys that this one names.
+    /// Whether no command in flight touches the keys that this command names.
     pub(super) fn is_free(&self, command: &Command) -> bool {
         command.touched.hashes().iter().all(|hash| !self.keys.contains_key(hash))
     }
 
-    /// Puts a command that [has a place](Self::has_place) behind those that it has to wait for. Returns it if there are none, and it
-    /// begins now.
+    /// Queues an [admissible](Self::has_place) command behind the commands that it conflicts with. If there are none, returns the
+    /// command so that it can start.
     pub(super) fn enter(&mut self, command: Command) -> Option<Command> {
         let access = command.access();
         self.commands += 1;
@@ -148,7 +149,7 @@ impl Order {
         None
     }
 
-    /// Has a command give its keys free. Returns those that waited for it and nothing else, and begin now, each with those that
+    /// Releases the keys of a finished command. Returns the commands that can now start, each in a batch with the commands that
     /// [join](Self::join) it.
     pub(super) fn leave(&mut self, command: &Command) -> Vec<Vec<Command>> {
         let access = command.access();
@@ -185,8 +186,8 @@ impl Order {
         begin
     }
 
-    /// Has those that wait to do the same to the same key begin together with a command. One after the other, each would take as long
-    /// as the first.
+    /// Adds to a batch the waiting commands that perform the same operation on the same key. Executed one by one, each would take
+    /// as long as the whole batch.
     fn join(&mut self, commands: &mut Vec<Command>) {
         let Command { spec, scope, touched: Touched::One(key), .. } = commands[0] else { return };
         if !spec.joins() || scope.consistency != Consistency::default() {
@@ -206,7 +207,7 @@ impl Order {
                 return;
             }
             users.queue.pop_front();
-            // The first one has the key for all of them.
+            // The first command holds the key for the whole batch.
             commands.push(Command { touched: Touched::Nothing, ..waiting.remove().1 });
         }
     }
@@ -243,7 +244,7 @@ mod tests {
     }
 
     impl Connection {
-        /// `None`: it has no place. Commands that have one are numbered from 0.
+        /// Returns `None` if the command is not admitted. Admitted commands are numbered from 0.
         fn begin(&mut self, line: &str) -> Option<Start> {
             let arguments: Vec<Bytes> = line.split(' ').map(|word| Bytes::from(word.to_owned())).collect();
             let spec = Spec::find(&arguments[0]).unwrap();
@@ -273,7 +274,7 @@ mod tests {
             Now
         }
 
-        /// Numbers of those that begin now that this one has ended.
+        /// Finishes a command, and returns the numbers of the commands that start as a result.
         fn end(&mut self, number: u64) -> Vec<u64> {
             let begun = self.order.leave(&self.running.remove(&number).unwrap());
             let begun: Vec<Command> = begun.into_iter().flatten().collect();
@@ -286,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_waits_for_those_before_it_on_its_keys_and_for_no_others() {
+    fn command_waits_only_for_earlier_commands_on_its_keys() {
         let mut connection = Connection::default();
         assert_eq!(connection.begin("get a"), Some(Now));
         assert_eq!(connection.begin("mget a b a"), Some(Now), "reads do not wait for reads");
@@ -311,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn what_may_touch_keys_that_it_does_not_name_keeps_its_place() {
+    fn commands_that_may_touch_undeclared_keys_are_not_reordered() {
         let scripts = ["eval x 1 a", "evalsha_ro x 1 a", "fcall f 1 a"];
         let others = ["eval x 0", "script load x", "function load x", "sort a by w_*", "sort_ro a get w_*"];
         for line in scripts.into_iter().chain(others) {
@@ -331,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_waits_for_what_was_written_before_it() {
+    fn publish_waits_for_earlier_writes() {
         let mut connection = Connection::default();
         assert_eq!(connection.begin("set a 1"), Some(Now));
         assert_eq!(connection.begin("publish changed a"), None);
@@ -343,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_of_one_key_that_wait_take_place_together() {
+    fn waiting_changes_to_one_key_are_batched() {
         let mut connection = Connection::default();
         assert_eq!(connection.begin("incr a"), Some(Now));
         for line in ["incr a", "incr a", "append a 1", "incr a", "get a", "incr b"] {

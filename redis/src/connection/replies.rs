@@ -1,4 +1,4 @@
-//! Replies, in the order of their requests.
+//! Sends replies in request order.
 
 use crate::protocol::output::Output;
 use crate::protocol::reply::{Protocol, Reply};
@@ -7,52 +7,52 @@ use std::io;
 use std::task::{Context, Poll};
 use tokio::io::AsyncWrite;
 
-/// Replies that are due, in the order of their commands, and what the client has yet to take of them.
+/// The outstanding replies in request order, and the encoded output that the client has not read yet.
 #[derive(Default)]
 pub(super) struct Replies {
-    /// The first is that of command number `first`.
+    /// The front entry belongs to command number `first`.
     due: VecDeque<Due>,
     pub(super) first: u64,
-    /// Bytes of those that are there and not yet their turn.
+    /// Size of the replies that are ready but wait for earlier ones, in bytes.
     held_bytes: usize,
     pub(super) output: Output,
-    /// Bytes written since the connection began.
+    /// Total bytes written to the connection.
     pub(super) sent: u64,
-    /// What is to be written waits for connections that are ready.
+    /// Whether writing is deferred until the other ready connections have been served.
     pub(super) is_write_deferred: bool,
 }
 
-/// A reply that is due.
+/// An outstanding reply.
 struct Due {
     protocol: Protocol,
     silent: bool,
-    /// `None`: its command is under way.
+    /// `None` while the command is in flight.
     reply: Option<Reply>,
 }
 
 impl Replies {
-    /// Number of the next command.
+    /// Returns the number of the next command.
     pub(super) fn next_number(&self) -> u64 {
         self.first + self.due.len() as u64
     }
 
-    /// How many are due.
+    /// Returns the number of outstanding replies.
     pub(super) fn count(&self) -> usize {
         self.due.len()
     }
 
-    /// Bytes that the client has yet to take.
+    /// Returns the size of the replies that the client has not read yet, in bytes.
     pub(super) fn bytes(&self) -> usize {
         self.output.bytes() + self.held_bytes
     }
 
-    /// Gives the reply of the next command its place. `None`: it [comes later](Self::put).
+    /// Appends the reply of the next command. `None` reserves its position for a reply that [arrives later](Self::put).
     pub(super) fn push(&mut self, protocol: Protocol, silent: bool, reply: Option<Reply>) {
         self.held_bytes += reply.as_ref().map_or(0, Reply::bytes);
         self.due.push_back(Due { protocol, silent, reply });
     }
 
-    /// Puts the reply of a command in its place.
+    /// Stores the reply of a command in its reserved position.
     pub(super) fn put(&mut self, number: u64, reply: Reply) {
         let place = usize::try_from(number - self.first).unwrap_or(usize::MAX);
         if let Some(due) = self.due.get_mut(place) {
@@ -61,29 +61,30 @@ impl Replies {
         }
     }
 
-    /// Drops that of a command, and all behind it.
+    /// Drops the replies of this command and of all later ones.
     pub(super) fn drop_from(&mut self, number: u64) {
         let left = usize::try_from(number - self.first).unwrap_or(usize::MAX);
         let dropped = self.due.drain(left.min(self.due.len())..);
         self.held_bytes -= dropped.filter_map(|due| due.reply).map(|reply| reply.bytes()).sum::<usize>();
     }
 
-    /// Moves those whose turn has come to the output.
+    /// Moves the ready replies at the front of the queue to the output.
     pub(super) fn encode_ready(&mut self) {
         while let Some(Due { protocol, silent, reply: Some(reply) }) =
             self.due.pop_front_if(|due| due.reply.is_some())
         {
             self.first += 1;
             self.held_bytes -= reply.bytes();
-            // What tells of subscriptions is a message, like those that follow: CLIENT REPLY does not silence it.
+            // Subscription confirmations are push messages, like the messages that follow, so CLIENT REPLY does not suppress
+            // them.
             if !silent || matches!(reply, Reply::Several(_)) {
                 reply.encode(protocol, &mut self.output);
             }
         }
     }
 
-    /// Whether replies are written only when every connection that is ready has been served. A client that is woken by
-    /// its reply may take this processor at once; then the next one's request would wait while this one asks again.
+    /// Whether to defer writing until every other ready connection has been served. A client that is woken by its reply may take
+    /// over this CPU immediately. The other clients' requests would then wait while it sends its next one.
     pub(super) fn defers_write(&mut self, cx: &Context<'_>) -> bool {
         self.is_write_deferred = !self.is_write_deferred && self.output.bytes() > 0;
         if self.is_write_deferred {
@@ -92,10 +93,10 @@ impl Replies {
         self.is_write_deferred
     }
 
-    /// Writes as much as the client takes. Ready when that is all.
+    /// Writes as much output as the socket accepts. Ready when everything is written.
     ///
     /// # Errors
-    /// The socket's.
+    /// Fails if writing to the socket fails.
     pub(super) fn poll_write<IO: AsyncWrite + Unpin>(
         &mut self,
         io: &mut IO,

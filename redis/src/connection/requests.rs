@@ -1,4 +1,4 @@
-//! Requests: read, checked, and answered if they need no store.
+//! Parses and validates requests, and answers those that do not need the store.
 
 use super::Connection;
 use super::execute::plan::plan;
@@ -21,13 +21,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use tokio::time::Instant;
 
-/// What a browser says that a page made send commands (cross-protocol scripting); as Redis, nothing after it is carried
-/// out.
+/// Whether a command is really part of an HTTP request, as a web page can make a browser send (cross-protocol scripting). As in
+/// Redis, nothing after it is executed.
 fn is_http(command: &[u8]) -> bool {
     command.eq_ignore_ascii_case(b"post") || command.eq_ignore_ascii_case(b"host:")
 }
 
-/// Whether it subscribes to events of keys, or to all their changes. Nodes have to know that before it is answered, or the client would miss some.
+/// Whether a command subscribes to keyspace events or enables broadcast tracking. Other nodes must know that before the command
+/// is answered. Otherwise the client could miss events.
 fn hears_of_keys(command: &Command) -> bool {
     let subscription = match command.spec.id {
         Id::Subscribe => Subscription::Channel,
@@ -40,13 +41,14 @@ fn hears_of_keys(command: &Command) -> bool {
     command.arguments[1..].iter().any(|name| hears_commands(subscription, name))
 }
 
-/// Whether it says what the client keeps of the next command, or of the transaction that it is in.
+/// Whether a command is `CLIENT CACHING`, which applies to the next command or to the enclosing transaction.
 fn chooses_caching(command: &Command) -> bool {
     command.spec.id == Id::Client && command.arguments[1].eq_ignore_ascii_case(b"caching")
 }
 
 impl<IO: ClientIo> Connection<'_, IO> {
-    /// The next command that needs the store; requests before it that need none are answered on the way, up to the end of the turn.
+    /// Returns the next command that needs the store. Earlier requests that do not need it are answered along the way, until the
+    /// command number reaches `end_of_turn`.
     pub(super) fn next_command(&mut self, end_of_turn: u64) -> Option<Command> {
         while self.input.reading != InputState::Closed
             && self.may_take()
@@ -75,7 +77,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
         None
     }
 
-    /// Checks a request. Returns it unless it is answered by now.
+    /// Validates a request. Returns its command, unless it has already been answered.
     fn check(&mut self, arguments: Vec<Bytes>, bytes: usize) -> Option<Command> {
         let Some(spec) = Spec::find(&arguments[0]) else {
             if is_http(&arguments[0]) {
@@ -120,7 +122,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
         if lists || spec.group == "scripting" { self.session.user.clone() } else { None }
     }
 
-    /// Whether the client may send this command, and now.
+    /// Checks that the client may send this command in the connection's current state.
     fn check_permitted(&self, spec: &Spec, arguments: &[Bytes]) -> Result<(), CommandError> {
         if !spec.accepts(arguments.len()) {
             return Err(CommandError::Arity(spec.name.to_owned()));
@@ -143,7 +145,8 @@ impl<IO: ClientIo> Connection<'_, IO> {
         Ok(())
     }
 
-    /// Makes a command ready to begin. An error is its reply: it needs no store, or waits for EXEC, or cannot be carried out.
+    /// Prepares a command to start. `Err` carries an immediate reply: the command does not need the store, was queued for EXEC,
+    /// or was rejected.
     fn prepare(&mut self, mut command: Command) -> Result<Command, Reply> {
         let bytes_max = self.server.store.limits().connection_request_bytes_max;
         let spec = command.spec;
@@ -158,7 +161,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
             if !hears_of_keys(&command) {
                 return Err(self.answer(&command));
             }
-            // The confirmation waits until other nodes know of it.
+            // The confirmation is held back until other nodes know of the subscription.
             command.outcome = Some(Ok(self.answer_locally(&command)));
             self.session.subscriptions.confirmed_from = command.number + 1;
         }
@@ -179,20 +182,21 @@ impl<IO: ClientIo> Connection<'_, IO> {
                 let watched = transaction.watched.lock();
                 self.order.touched_by_all(transaction.unanswered(), watched.keys().map(|(_, key)| key))
             }
-            // What comes behind it may never begin.
+            // A blocking command runs exclusively, because the commands after it may never start.
             _ if command.plan == Plan::Wait => Touched::All,
             _ => self.order.touched(spec, &command.arguments),
         };
         Ok(command)
     }
 
-    /// What was kept since MULTI. What needs no store is answered [once the rest has taken place](Self::finish_transaction).
+    /// Returns the commands queued since MULTI. Those that do not need the store are answered [after the rest has
+    /// committed](Self::finish_transaction).
     fn end_transaction(&mut self) -> Result<Transaction, CommandError> {
         let mut transaction = self.session.transaction.end()?;
         let Session { database, consistency, .. } = self.session;
         for command in &mut transaction.commands {
             if command.plan == Plan::Answer {
-                // What these choose holds for those behind them already.
+                // These settings must already apply to the following commands of the transaction.
                 if matches!(command.spec.id, Id::Select | Id::Annulus) || chooses_caching(command) {
                     self.answer_locally(command);
                 }
@@ -205,7 +209,8 @@ impl<IO: ClientIo> Connection<'_, IO> {
         Ok(transaction)
     }
 
-    /// Answers what needs no store of a transaction, if the rest has taken place. If not, nothing of it counts, as in Redis.
+    /// Executes the commands of a transaction that do not need the store, if the rest has committed. Otherwise none of them takes
+    /// effect, as in Redis.
     pub(super) fn finish_transaction(&mut self, exec: &Command, reply: &mut Reply) {
         let (Some(transaction), Reply::Array(replies)) = (&exec.transaction, reply) else { return };
         for (command, reply) in transaction.commands.iter().zip(replies) {
@@ -213,7 +218,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
                 *reply = self.answer_locally(command);
             }
         }
-        // CLIENT CACHING was about the transaction.
+        // CLIENT CACHING applied only to this transaction.
         self.session.tracking.next = None;
         *self.client.choices.lock() = self.session.choices();
     }
@@ -224,7 +229,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
         reply.unwrap_or_else(Reply::from)
     }
 
-    /// Answers a command that needs no store.
+    /// Answers a command that does not need the store.
     fn answer(&mut self, command: &Command) -> Reply {
         let (since, spec) = (Instant::now(), command.spec);
         let reply = self.answer_locally(command);

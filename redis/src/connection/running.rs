@@ -1,4 +1,4 @@
-//! Commands that the store carries out, side by side.
+//! Runs a connection's commands on the store concurrently.
 
 use super::execute;
 use crate::catalogue::table::Id;
@@ -14,20 +14,20 @@ use tokio::time::Instant;
 /// Maximum number of GETs in a batch. Their values can be large, and are not counted until the whole batch is complete.
 const GETS_MAX: usize = 16;
 
-/// Commands that begin together: one, several GETs, or several that change a key in the same way.
+/// Commands that start together: a single command, several GETs, or several changes of the same kind to one key.
 pub(super) struct Batch {
     pub(super) since: Instant,
     pub(super) commands: Vec<Command>,
 }
 
-/// What the store carries out for one connection.
+/// The batches that are executing for one connection.
 pub(super) struct Running<'a> {
     server: &'a Server,
     client: &'a Client,
-    /// Those that begin now, GETs first.
+    /// Batches that are about to start, GETs first.
     begun: VecDeque<Batch>,
-    /// Most clients wait for an answer before they ask again. So one that is alone is polled with the connection's own waker; those
-    /// of a pipeline that join it share a set of futures, which wakes each by itself.
+    /// Most clients wait for each reply before sending the next request, so a single batch is polled directly with the
+    /// connection's waker. Further batches of a pipeline go into `others`, which wakes each one separately.
     alone: Option<BoxFuture<'a, Batch>>,
     others: FuturesUnordered<BoxFuture<'a, Batch>>,
 }
@@ -37,7 +37,7 @@ impl<'a> Running<'a> {
         Self { server, client, begun: VecDeque::new(), alone: None, others: FuturesUnordered::new() }
     }
 
-    /// Has commands begin together, and GETs with others that begin now.
+    /// Schedules commands as one batch. GETs are merged with other GETs that are about to start.
     pub(super) fn begin(&mut self, mut commands: Vec<Command>, since: Instant) {
         let is_get = commands[0].spec.id == Id::Get;
         match self.begun.front_mut().filter(|gets| is_get && gets.commands[0].spec.id == Id::Get) {
@@ -49,7 +49,7 @@ impl<'a> Running<'a> {
         }
     }
 
-    /// Those that have ended together; `None`: all others wait for the store.
+    /// Returns the next finished batch, or `None` if all remaining ones are waiting for the store.
     pub(super) fn poll_next(&mut self, cx: &mut Context<'_>) -> Option<Batch> {
         loop {
             if let Some(Poll::Ready(batch)) = self.alone.as_mut().map(|alone| alone.as_mut().poll(cx)) {

@@ -1,4 +1,4 @@
-//! ACL: what may be asked about the users of the file. Nothing about them is changed here.
+//! `ACL`: read-only queries about the configured users.
 
 use super::command;
 use crate::catalogue::categories::CATEGORIES;
@@ -11,7 +11,7 @@ use crate::state::server::Server;
 use crate::state::session::Session;
 use bytes::Bytes;
 
-/// Most bits of a password.
+/// Maximum size of a generated password, in bits.
 const PASSWORD_BITS_MAX: i64 = 4096;
 
 /// `ACL WHOAMI | USERS | LIST | CAT [category] | GETUSER name | DRYRUN name command … | GENPASS [bits]`
@@ -56,7 +56,7 @@ pub(crate) fn answer(server: &Server, session: &Session, arguments: &[Bytes]) ->
     })
 }
 
-/// Whether a user might carry out a command.
+/// `ACL DRYRUN`: reports whether a user may execute a command.
 fn dry_run(server: &Server, name: &Bytes, command: &[Bytes]) -> Result<Reply, CommandError> {
     let users = server.acl.users();
     let user = std::str::from_utf8(name).ok().and_then(|name| users.get(name));
@@ -75,7 +75,7 @@ fn dry_run(server: &Server, name: &Bytes, command: &[Bytes]) -> Result<Reply, Co
     })
 }
 
-/// Random hexadecimal digits with so many bits.
+/// Returns enough random hexadecimal digits for `bits` bits.
 fn password(bits: usize) -> Reply {
     Reply::Text(
         (0..bits.div_ceil(4)).map(|_| char::from(b"0123456789abcdef"[rand::random_range(0..16)])).collect(),

@@ -1,4 +1,4 @@
-//! ANNULUS: how a connection reads and writes, and where keys are.
+//! `ANNULUS`: a connection's consistency settings, and the placement of keys.
 
 use crate::protocol::error::{CommandError, shown};
 use crate::protocol::parse::integer;
@@ -10,7 +10,7 @@ use bytes::Bytes;
 use dynamo::preference::MemberIndex;
 use dynamo::ring::RingView;
 
-/// `ANNULUS CONSISTENCY | RING | WHERE key | HELP`: what needs no store.
+/// `ANNULUS CONSISTENCY | RING | WHERE key | HELP`: the subcommands that do not need the store.
 pub(crate) fn answer(server: &Server, session: &mut Session, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let subcommand = arguments[1].to_ascii_lowercase();
     match (subcommand.as_slice(), &arguments[2..]) {

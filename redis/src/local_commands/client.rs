@@ -1,4 +1,4 @@
-//! CLIENT: what connections are open, and what they say of themselves.
+//! `CLIENT`: inspects and manages connections.
 
 use super::client_filter::ClientFilter;
 use super::tracking::{choose_caching, redirect, track, tracking_info};
@@ -60,7 +60,7 @@ pub(crate) fn answer(
             b"error" => unblock(server, id, Unblock::Error),
             _ => Err(CommandError::Fixed("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR")),
         },
-        // Nobody ever is.
+        // Clients are never paused.
         (b"unpause", []) => Ok(Reply::OK),
         (b"help", []) => Ok(help()),
         (b"pause", [_, ..]) => Err(CommandError::Unsupported {
@@ -77,10 +77,10 @@ pub(crate) fn answer(
     }
 }
 
-/// Longest name of a client or a library, in bytes.
+/// Maximum length of a client or library name, in bytes.
 const PRINTABLE_BYTES_MAX: usize = 1024;
 
-/// A name that CLIENT LIST can tell.
+/// Validates a client name, which must be printable in `CLIENT LIST`.
 pub(crate) fn checked_name(name: &Bytes) -> Result<String, CommandError> {
     printable(name)
         .ok_or(CommandError::Fixed("ERR Client names cannot contain spaces, newlines or special characters."))
@@ -129,14 +129,14 @@ fn reply_mode(session: &mut Session, mode: &Bytes) -> Result<Reply, CommandError
     Ok(Reply::OK)
 }
 
-/// Ends what a connection waits for, if it does.
+/// `CLIENT UNBLOCK`: unblocks a connection, if it is blocked.
 fn unblock(server: &Server, id: &Bytes, how: Unblock) -> Result<Reply, CommandError> {
     let id = integer(id).ok_or(CommandError::NotInteger)?;
     let unblocked = u64::try_from(id).is_ok_and(|id| server.clients.unblock(id, how));
     Ok(Reply::Integer(i64::from(unblocked)))
 }
 
-/// Ends connections and tells how many.
+/// Kills the connections that match the filter, and returns their number.
 fn end(server: &Server, own: u64, filter: &ClientFilter, now_ms: u64) -> usize {
     let mut clients = server.clients.all();
     clients.retain(|client| filter.includes(client, own, true, now_ms));

@@ -1,11 +1,11 @@
-//! Which connections CLIENT LIST tells of and CLIENT KILL ends.
+//! The connection filter of `CLIENT LIST` and `CLIENT KILL`.
 
 use crate::protocol::error::{CommandError, shown};
 use crate::protocol::parse::integer;
 use crate::state::clients::Client;
 use bytes::Bytes;
 
-/// What a connection must be; what is not asked for may be anything.
+/// Conditions that a connection must meet. A field that is `None` matches any connection.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct ClientFilter {
     ids: Option<Vec<u64>>,
@@ -18,10 +18,10 @@ pub(crate) struct ClientFilter {
 }
 
 impl ClientFilter {
-    /// Reads `[ID id …] [TYPE type] [USER name] [ADDR address] [LADDR address] [MAXAGE seconds] [SKIPME YES|NO]`.
+    /// Parses `[ID id …] [TYPE type] [USER name] [ADDR address] [LADDR address] [MAXAGE seconds] [SKIPME YES|NO]`.
     ///
     /// # Errors
-    /// As Redis words them; `no_id` for what is no id.
+    /// Fails with Redis's error text if an option is invalid. `no_id` is the text for an invalid ID.
     pub(crate) fn parse(mut options: &[Bytes], no_id: &'static str) -> Result<Self, CommandError> {
         let mut filter = Self::default();
         while let [option, value, rest @ ..] = options {
@@ -52,17 +52,17 @@ impl ClientFilter {
         if options.is_empty() { Ok(filter) } else { Err(CommandError::Syntax) }
     }
 
-    /// The connection from this address, in the way of Redis before 2.8.
+    /// Returns a filter for the connection from this address, for the syntax of Redis before 2.8.
     pub(crate) fn of_address(address: &Bytes) -> Self {
         Self { addresses: Some(address.clone()), skip_me: Some(false), ..Self::default() }
     }
 
-    /// The user whose connections are meant.
+    /// Returns the user name that the filter selects, if any.
     pub(crate) fn user(&self) -> Option<&Bytes> {
         self.user.as_ref()
     }
 
-    /// Whether a connection is meant. `own`: the one that asks, which is left out if `skips_own` unless told otherwise.
+    /// Whether a connection matches. `own` is the ID of the calling connection, and `skips_own` is the default for `SKIPME`.
     pub(crate) fn includes(&self, client: &Client, own: u64, skips_own: bool, now_ms: u64) -> bool {
         let is =
             |wanted: &Option<Bytes>, text: &str| wanted.as_ref().is_none_or(|wanted| wanted == text.as_bytes());
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_meant() {
+    fn filter_selects_matching_connections() {
         let clients = Arc::new(Clients::default());
         let ends = Ends { remote: Some(([10, 0, 0, 7], 4000).into()), local: Some(([10, 0, 0, 1], 6379).into()) };
         let limiter = ConnectionLimiter::new(2);
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_filter() {
+    fn invalid_filters_are_rejected() {
         for line in ["ID", "ID 0", "ID x", "TYPE wrong", "MAXAGE 0", "MAXAGE x", "SKIPME maybe", "BLAH 1", "ADDR"]
         {
             assert!(parse(line).is_err(), "{line}");

@@ -1,9 +1,8 @@
-//! CLUSTER: the ring in the terms of Redis Cluster.
+//! `CLUSTER`: presents the ring as a Redis Cluster.
 //!
-//! Partition p of Q covers 16384 / Q hash slots. The first reachable member of its preference list is the
-//! master of those slots and the others as its replicas, so that a cluster client sends a key straight to a node that
-//! stores it. Any node serves any key all the same, so a client that acts on an old ring is never wrong, and is never
-//! sent a MOVED.
+//! Each of the Q partitions covers 16384 / Q hash slots. The first reachable member of its preference list is reported as the
+//! master of those slots and the others as replicas, so that a cluster client sends each key directly to a node that stores it.
+//! Any node still serves any key, so a client with a stale topology gets correct results, and never receives a `MOVED`.
 
 use crate::catalogue::help;
 use crate::config::ClientTls;
@@ -68,8 +67,8 @@ pub(crate) fn answer(server: &Server, client: &Client, arguments: &[Bytes]) -> R
     }
 }
 
-/// One shard for each master: clients that key shards by their master would lose those told twice. Whoever is in a
-/// list with it is told as its replica.
+/// Reports one shard for each master, because clients that index shards by master would lose duplicates. Every member that shares
+/// a preference list with the master is reported as its replica.
 fn shards(view: &RingView, unreachable: &[String], tls: ClientTls) -> Reply {
     let mut shards: BTreeMap<MemberIndex, (Vec<Reply>, Vec<MemberIndex>)> = BTreeMap::new();
     for range in ranges(view, unreachable) {
@@ -98,7 +97,7 @@ fn shards(view: &RingView, unreachable: &[String], tls: ClientTls) -> Reply {
 fn shard_node(member: &Member, role: &'static str, unreachable: &[String], tls: ClientTls) -> Reply {
     let (host, port) = host_and_port(&member.client_address);
     let health = if unreachable.contains(&member.name) { "failed" } else { "online" };
-    // Both are the same port; Redis too leaves out the one that is not served.
+    // TLS and plaintext use the same port. Like Redis, omit the one that is disabled.
     let plain = (tls != ClientTls::Required).then_some("port");
     let ports = plain.into_iter().chain((tls != ClientTls::None).then_some("tls-port"));
     let mut node = vec![(Reply::Word("id"), Reply::Text(node_id(member.incarnation)))];
@@ -113,7 +112,7 @@ fn shard_node(member: &Member, role: &'static str, unreachable: &[String], tls: 
     Reply::Map(node)
 }
 
-/// One line for each member; all are masters, since all own partitions and none only follows.
+/// Returns one line for each member. All are reported as masters, because each owns partitions and none is only a replica.
 fn nodes(view: &RingView, unreachable: &[String], myself: Uuid) -> String {
     let mut slots: BTreeMap<MemberIndex, String> = BTreeMap::new();
     for range in ranges(view, unreachable) {

@@ -1,4 +1,4 @@
-//! COMMAND: the command table, as clients read it to find the keys of a command.
+//! `COMMAND`: the command table, which clients read to find the keys of a command.
 
 use crate::catalogue::categories::categories;
 use crate::catalogue::keys::{Extent, Keys};
@@ -52,12 +52,13 @@ pub(crate) fn answer(arguments: &[Bytes]) -> Result<Reply, CommandError> {
     }
 }
 
-/// Names of the served commands and subcommands of a category.
+/// Returns the names of the supported commands and subcommands in an ACL category.
 pub(crate) fn of_category(category: &[u8]) -> Reply {
     names(|spec, subcommand, _| categories(spec, subcommand).iter().any(|of| of.as_bytes() == category))
 }
 
-/// Names of the served commands and subcommands that are wanted, by command, subcommand and whole name.
+/// Returns the names of the supported commands and subcommands that pass a filter. `wanted` gets the command, the subcommand and
+/// the full name.
 fn names(wanted: impl Fn(&Spec, Option<&str>, &str) -> bool) -> Reply {
     let mut names = Vec::new();
     for spec in COMMANDS {
@@ -70,7 +71,7 @@ fn names(wanted: impl Fn(&Spec, Option<&str>, &str) -> bool) -> Reply {
     Reply::Array(names)
 }
 
-/// The command that this is, if it has keys.
+/// Looks up a command, and checks that it has key arguments and a valid arity.
 fn with_keys(command: &[Bytes]) -> Result<&'static Spec, CommandError> {
     let spec = Spec::find(&command[0]).ok_or(CommandError::Fixed("ERR Invalid command specified"))?;
     if spec.keys.is_empty() {
@@ -103,7 +104,7 @@ fn described_subcommand(spec: &Spec, name: &str, arity: i64) -> Reply {
         _ => vec!["loading", "stale"],
     };
     flags.extend(is("admin").then_some("admin"));
-    // Those of a key all have it in the same place.
+    // All subcommands that take a key have it at the same position.
     let keys = if reads || writes { spec.keys } else { &[] };
     let listed = if keys.is_empty() { (0, 0, 0) } else { listed_keys(spec) };
     let name_and_arity = [Reply::Text(format!("{}|{name}", spec.name)), Reply::Integer(arity)];
@@ -126,7 +127,7 @@ fn description(
         Reply::Integer(last),
         Reply::count(step),
         Reply::Set(categories.collect()),
-        // No hints: a cluster's client that asks one node gets the whole answer.
+        // No command tips: a cluster client gets the complete answer from any one node.
         Reply::Array(Vec::new()),
         Reply::Array(keys.iter().map(key_specification).collect()),
         Reply::Array(subcommands),
@@ -145,17 +146,17 @@ fn flags(spec: &Spec) -> Vec<&'static str> {
     flags.extend(spec.fast.then_some("fast"));
     flags.extend(spec.waits().then_some("blocking"));
     flags.extend(spec.needs_no_user().then_some("no_auth"));
-    // SORT_RO may read others by its patterns.
+    // `SORT_RO` may read other keys through its patterns.
     let has_movable_keys = spec.keys.iter().any(|keys| keys.last().is_none()) || spec.id == Id::SortRo;
     flags.extend(has_movable_keys.then_some("movablekeys"));
     flags
 }
 
-/// Positions of the first key and of the last, and the distance between keys: cluster clients choose a node by them.
+/// Returns the positions of the first and last key, and the step between keys. Cluster clients use them to choose a node.
 fn listed_keys(spec: &Spec) -> (usize, i64, usize) {
     let mut placed = spec.keys.iter().filter_map(|keys| Some((keys.first, keys.last()?, keys.step)));
     match (spec.id, placed.next()) {
-        // The channel of a shard is no key, and yet has a hash slot.
+        // A shard channel is not a key, but has a hash slot.
         (Id::Spublish, _) => (1, 1, 1),
         (Id::Ssubscribe | Id::Sunsubscribe, _) => (1, -1, 1),
         (_, None) => (0, 0, 0),
@@ -163,7 +164,7 @@ fn listed_keys(spec: &Spec) -> (usize, i64, usize) {
     }
 }
 
-/// Where keys are and what is done to them, in the terms of Redis 7.
+/// Returns a Redis 7 key specification: where the keys are, and how they are accessed.
 fn key_specification(keys: &Keys) -> Reply {
     let &Keys { first, extent, step, flags } = keys;
     let text = Reply::Word;
@@ -186,10 +187,10 @@ fn key_specification(keys: &Keys) -> Reply {
         }
         Extent::Streams => {
             let places = vec![(text("keyword"), text("STREAMS")), (text("startfrom"), Reply::count(first))];
-            // Of all that follows, one half.
+            // The keys are the first half of the remaining arguments.
             (search("keyword", places), range(-1, 2, step))
         }
-        // COMMAND GETKEYS finds it.
+        // Clients have to use COMMAND GETKEYS to find this key.
         Extent::Option(_) => (search("unknown", Vec::new()), search("unknown", Vec::new())),
     };
     Reply::Map(vec![

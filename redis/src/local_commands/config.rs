@@ -1,4 +1,4 @@
-//! CONFIG: settings that clients ask for, as they are here; few can be set.
+//! `CONFIG`: reports the Redis settings that clients query, with the values that apply to Annulus. Only a few can be set.
 
 use crate::broker::events::Classes;
 use crate::catalogue::help;
@@ -38,7 +38,7 @@ pub(crate) fn answer(server: &Server, arguments: &[Bytes]) -> Result<Reply, Comm
     }
 }
 
-/// Whether a command is about the one setting that all nodes share.
+/// Whether a command involves `notify-keyspace-events`, the only cluster-wide setting.
 pub(crate) fn is_for_all(arguments: &[Bytes]) -> bool {
     match arguments.get(1) {
         Some(get) if get.eq_ignore_ascii_case(b"get") => {
@@ -49,13 +49,13 @@ pub(crate) fn is_for_all(arguments: &[Bytes]) -> bool {
     }
 }
 
-/// What is to be set for all nodes.
+/// Returns the value that a `CONFIG SET` gives for `notify-keyspace-events`, if any.
 fn events_to_tell(arguments: &[Bytes]) -> Option<&Bytes> {
     let mut pairs = arguments.get(2..)?.chunks_exact(2);
     pairs.find(|pair| pair[0].eq_ignore_ascii_case(NOTIFICATIONS.as_bytes())).map(|pair| &pair[1])
 }
 
-/// The same as [`answer`], with the setting that all nodes share. It is kept in the store.
+/// Like [`answer`], for a command that involves the cluster-wide setting, which is persisted in the store.
 pub(crate) async fn answer_for_all(server: &Server, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     if !arguments[1].eq_ignore_ascii_case(b"set") {
         server.store.announce_listeners().await;
@@ -69,8 +69,8 @@ pub(crate) async fn answer_for_all(server: &Server, arguments: &[Bytes]) -> Resu
     Ok(reply)
 }
 
-/// What is so already can be set, what tells Redis how to keep small collections, which are kept otherwise here, and
-/// what this node notes as slow. All of it is set or nothing.
+/// `CONFIG SET`: applies all settings or none. It accepts this node's slow log settings, the event classes, Redis's encoding
+/// thresholds for small collections (which have no effect), and any other setting at its current value.
 fn set(server: &Server, pairs: &[Bytes]) -> Result<Reply, CommandError> {
     let settings = settings(server);
     let mut noted = Vec::new();
@@ -111,18 +111,18 @@ fn elsewhere(name: &str) -> CommandError {
     CommandError::Unsupported { what: format!("config set {name}"), reason: CONFIGURED_ELSEWHERE }
 }
 
-/// Settings of SLOWLOG, which hold for this node until it restarts.
+/// The `SLOWLOG` settings, which apply to this node until it restarts.
 const SLOWER_THAN: &str = "slowlog-log-slower-than";
 const SLOW_LOG_LENGTH: &str = "slowlog-max-len";
 
-/// Which messages there are about keys, for all nodes.
+/// The enabled classes of keyspace events, for the whole cluster.
 const NOTIFICATIONS: &str = "notify-keyspace-events";
 const UNKNOWN_CLASS: &str =
     "Invalid event class character. Use 'Ag$lshzxetdKE'; there are no events of new or missing keys";
 
 const CONFIGURED_ELSEWHERE: &str = "is not offered: a cluster is configured by its KeyValueCluster resource";
 
-/// Settings of how Redis keeps small collections, with its defaults.
+/// Redis's encoding thresholds for small collections, with its defaults.
 const WITHOUT_EFFECT: [(&str, &str); 14] = [
     ("hash-max-listpack-entries", "512"),
     ("hash-max-listpack-value", "64"),
@@ -143,7 +143,7 @@ const WITHOUT_EFFECT: [(&str, &str); 14] = [
 fn settings(server: &Server) -> Vec<(&'static str, String)> {
     let limits = server.store.limits();
     let mut settings = vec![
-        // Every write is on disk before it is answered.
+        // Every write is on disk before it is acknowledged.
         ("appendfsync", String::from("always")),
         ("appendonly", String::from("yes")),
         ("cluster-enabled", String::from("yes")),

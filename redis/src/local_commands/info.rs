@@ -1,4 +1,4 @@
-//! INFO: this node, in the sections that tools for Redis read, and one of its own.
+//! `INFO`: describes this node in the sections that Redis tools read, plus an Annulus section.
 
 use crate::broker::{Names, Subscription};
 use crate::clients::statistics::Sample;
@@ -38,7 +38,7 @@ pub(crate) fn answer(server: &Server, wanted: &[Bytes]) -> Reply {
     if whole || asked(&["errorstats"]) {
         section("Errorstats", server.errors.lines());
     }
-    // By default Redis leaves this one out, since it is long.
+    // Redis omits this section by default, because it is long.
     if asked(&["all", "everything", "commandstats"]) {
         section("Commandstats", server.metrics.samples().iter().map(Sample::line).collect::<String>());
     }
@@ -68,8 +68,8 @@ fn identity(server: &Server, overview: &Overview) -> Fields {
         ("redis_version", REDIS_VERSION.to_owned()),
         ("server_name", String::from("annulus")),
         ("annulus_version", env!("CARGO_PKG_VERSION").to_owned()),
-        // Clients that refuse databases and commands on several slots by this field find that there is no need to. Those that
-        // look for a cluster ask CLUSTER, or for `cluster_enabled`.
+        // Some clients disable databases and cross-slot commands based on this field, which is unnecessary here. Clients that
+        // detect a cluster use CLUSTER or `cluster_enabled`.
         ("redis_mode", String::from("standalone")),
         ("os", std::env::consts::OS.to_owned()),
         ("arch_bits", usize::BITS.to_string()),
@@ -107,9 +107,9 @@ fn memory(client_bytes: usize) -> Fields {
         ("used_memory_peak_human", human(peak_bytes)),
         ("total_system_memory", system_bytes.to_string()),
         ("total_system_memory_human", human(system_bytes)),
-        // What is used is all that the system has given.
+        // `used_memory` is the resident set size, so the ratio is always 1.
         ("mem_fragmentation_ratio", String::from("1.00")),
-        // The data is on disk: there is no limit at which keys would be evicted.
+        // The data is on disk, so `maxmemory` is 0: keys are never evicted.
         ("mem_clients_normal", client_bytes.to_string()),
         ("maxmemory", String::from("0")),
         ("maxmemory_human", human(0)),
@@ -120,7 +120,7 @@ fn memory(client_bytes: usize) -> Fields {
 fn persistence(server: &Server) -> Fields {
     vec![
         ("loading", u8::from(server.store.ring().is_none()).to_string()),
-        // Every write is on disk before it is answered, and there are no snapshots.
+        // Every write is on disk before it is acknowledged, and there are no snapshots.
         ("aof_enabled", String::from("1")),
         ("aof_rewrite_in_progress", String::from("0")),
         ("aof_last_bgrewrite_status", String::from("ok")),
@@ -150,7 +150,7 @@ fn counters(server: &Server, overview: &Overview) -> Fields {
         ("expired_keys", overview.expired.to_string()),
         ("keyspace_hits", totals.hits.to_string()),
         ("keyspace_misses", totals.misses.to_string()),
-        // Nothing is evicted for want of memory.
+        // Keys are never evicted.
         ("evicted_keys", String::from("0")),
         ("pubsub_channels", listened_to(Subscription::Channel)),
         ("pubsub_patterns", listened_to(Subscription::Pattern)),
@@ -159,7 +159,7 @@ fn counters(server: &Server, overview: &Overview) -> Fields {
     ]
 }
 
-/// There is no leader: every node takes writes, which is what clients mean by master, and none follows another.
+/// Every node reports itself as a master without replicas, because every node accepts writes and none follows another.
 fn replication(overview: &Overview) -> Fields {
     vec![
         ("role", String::from("master")),
@@ -169,7 +169,7 @@ fn replication(overview: &Overview) -> Fields {
     ]
 }
 
-/// The port that clients are told, and until there is a ring the usual one.
+/// Returns the port that is advertised to clients, or the default port until the node has a ring.
 fn port(server: &Server, overview: &Overview) -> u16 {
     let view = server.store.ring();
     let member = view.as_ref().and_then(|view| view.ring().member_by_incarnation(overview.incarnation));
@@ -194,21 +194,21 @@ fn annulus(overview: &Overview) -> Fields {
     ]
 }
 
-/// Keys of each database that this node stores, as a replica or as an owner: as a node of Redis Cluster, it tells of itself. DBSIZE
-/// counts the cluster. How many of them expire is not counted.
+/// Reports the number of keys in each database that this node stores, as a replica or as an owner. As in Redis Cluster, this
+/// covers only this node, whereas `DBSIZE` counts the whole cluster. Keys with an expiry are not counted separately.
 fn keyspace(overview: &Overview) -> String {
     let databases = overview.databases.iter().enumerate().filter(|(_, keys)| **keys > 0);
     databases.map(|(number, keys)| format!("db{number}:keys={keys},expires=0,avg_ttl=0\r\n")).collect()
 }
 
-/// Memory of this process in bytes, where the system tells.
+/// Returns the resident memory of this process in bytes, if the operating system reports it.
 fn resident_bytes() -> Option<u64> {
     let status = std::fs::read_to_string("/proc/self/statm").ok()?;
     let pages: u64 = status.split(' ').nth(1)?.parse().ok()?;
     Some(pages * 4096)
 }
 
-/// What a file of the system tells in kilobytes behind this word, in bytes.
+/// Reads the kilobyte figure that follows `word` in a `/proc` file, and returns it in bytes.
 fn told_bytes(file: &str, word: &str) -> Option<u64> {
     let told = std::fs::read_to_string(file).ok()?;
     let kilobytes: u64 =
@@ -216,7 +216,7 @@ fn told_bytes(file: &str, word: &str) -> Option<u64> {
     Some(kilobytes << 10)
 }
 
-/// Bytes as Redis writes them for people.
+/// Formats a size in Redis's human-readable form.
 fn human(bytes: u64) -> String {
     let units = [("G", 30), ("M", 20), ("K", 10)];
     let unit = units.into_iter().find(|(_, power)| bytes >> power > 0);
@@ -226,11 +226,11 @@ fn human(bytes: u64) -> String {
     )
 }
 
-/// Processor time of this process, where the system tells.
+/// Returns the CPU time of this process, if the operating system reports it.
 fn processor_seconds() -> Fields {
     const TICKS_A_SECOND: f64 = 100.0;
     let Ok(status) = std::fs::read_to_string("/proc/self/stat") else { return Vec::new() };
-    // The second field is a name in parentheses that may hold spaces; those wanted are the 14th and 15th.
+    // The second field is a name in parentheses that may contain spaces. The CPU times are fields 14 and 15.
     let Some((_, fields)) = status.rsplit_once(") ") else { return Vec::new() };
     let ticks: Vec<f64> = fields.split(' ').skip(11).take(2).filter_map(|field| field.parse().ok()).collect();
     let [user, system] = ticks[..] else { return Vec::new() };

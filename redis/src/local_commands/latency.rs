@@ -1,4 +1,4 @@
-//! LATENCY: how long commands took on this node. Events are not monitored, as in Redis by default.
+//! `LATENCY`: command latencies on this node. Latency events are not monitored, which is also Redis's default.
 
 use crate::catalogue::help;
 use crate::clients::statistics::{BUCKET_MICROS, Sample};
@@ -29,7 +29,7 @@ pub(crate) fn answer(server: &Server, arguments: &[Bytes]) -> Result<Reply, Comm
     }
 }
 
-/// How many took at most so many microseconds; of the last, which has no bound, all.
+/// Returns the cumulative number of calls up to each bound, in microseconds. The last bucket is unbounded and covers all calls.
 fn histogram(sample: &Sample) -> Reply {
     let bounds = BUCKET_MICROS.into_iter().chain([u64::MAX]);
     let (mut pairs, mut so_far) = (Vec::new(), 0);

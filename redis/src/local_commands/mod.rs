@@ -1,4 +1,4 @@
-//! Commands that a node answers by itself, without the store: those about the connection, the ring and the server.
+//! Commands that a node answers without the store: those about the connection, the ring and the server.
 
 pub(crate) mod acl;
 pub(crate) mod annulus;
@@ -131,7 +131,7 @@ fn authenticate(server: &Server, client: &Client, user: &Bytes, password: &Bytes
     })
 }
 
-/// `AUTH [user] password`. A password that nothing checks is refused, so that it is not relied on.
+/// `AUTH [user] password`. A password is rejected if none is configured, so that the client does not assume that it is protected.
 fn auth(
     server: &Server,
     client: &Client,
@@ -154,7 +154,7 @@ fn auth(
     Ok(Reply::OK)
 }
 
-/// `MODULE LIST`: there are none.
+/// `MODULE LIST`: there are no modules.
 fn modules(arguments: &[Bytes]) -> Result<Reply, CommandError> {
     match &arguments[1..] {
         [list] if list.eq_ignore_ascii_case(b"list") => Ok(Reply::Array(Vec::new())),
@@ -180,7 +180,8 @@ fn reset(server: &Server, client: &Client, session: &mut Session) -> Reply {
     Reply::Status("RESET")
 }
 
-/// `WAITAOF local replicas timeout`: a write was answered when w nodes had it on disk, of which one may be this node.
+/// `WAITAOF local replicas timeout`. Returns immediately, because a write is acknowledged only once w nodes have it on disk. This
+/// node may be one of them.
 fn waitaof(server: &Server, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let local = integer(&arguments[1]).ok_or(CommandError::NotInteger)?;
     if !(0..=1).contains(&local) {
@@ -190,7 +191,7 @@ fn waitaof(server: &Server, arguments: &[Bytes]) -> Result<Reply, CommandError> 
     Ok(Reply::Array(vec![Reply::Integer(1), others]))
 }
 
-/// `WAIT replicas timeout`: a write was answered when w nodes had it durably, so besides the first there are w − 1.
+/// `WAIT replicas timeout`. Returns w − 1 immediately, because a write is acknowledged only once it is durable on w nodes.
 fn wait(server: &Server, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     integer(&arguments[1]).ok_or(CommandError::NotInteger)?;
     timeout_of_ms(&arguments[2])?;

@@ -1,4 +1,4 @@
-//! CLIENT TRACKING and what belongs to it: what a client wishes to hear of the copies that it keeps.
+//! `CLIENT TRACKING` and related subcommands, which configure invalidations for client-side caching.
 
 use crate::broker::Mailbox;
 use crate::protocol::error::CommandError;
@@ -31,7 +31,7 @@ pub(super) fn track(
         b"on" => {
             wishes.prefixes.splice(0..0, before.prefixes.iter().cloned());
             check(&wishes.prefixes)?;
-            // Of what it has read before, it is still to be told.
+            // Update the existing state, because keys that the client read earlier must still be invalidated.
             let tracking = &mut session.tracking;
             (tracking.wishes, tracking.is_broken) = (wishes, false);
             if tracking.wishes.kept == Some(Kept::Anything) {
@@ -45,7 +45,7 @@ pub(super) fn track(
     Ok(Reply::OK)
 }
 
-/// Whether the modes exclude each other, so that one has to be ended first.
+/// Whether the modes are incompatible, so that tracking has to be turned off before switching.
 fn is_another_mode(before: Option<Kept>, wished: Option<Kept>) -> bool {
     match (before, wished) {
         (None, _) | (_, None) => false,
@@ -62,7 +62,7 @@ fn parse(clients: &Clients, options: &[Bytes]) -> Result<Wishes, CommandError> {
             b"optin" => kept.push(Kept::Chosen),
             b"optout" => kept.push(Kept::NotExcepted),
             b"noloop" => wishes.no_loop = true,
-            // A slice of what was read would keep all of it.
+            // A slice would retain the whole read buffer.
             b"prefix" => wishes.prefixes.push(Bytes::copy_from_slice(options.next().ok_or(CommandError::Syntax)?)),
             b"redirect" if wishes.redirect.is_some() => {
                 return Err(CommandError::Fixed("ERR A client can only redirect to a single other client"));
@@ -93,7 +93,7 @@ fn parse(clients: &Clients, options: &[Bytes]) -> Result<Wishes, CommandError> {
 }
 
 fn check(prefixes: &[Bytes]) -> Result<(), CommandError> {
-    // Each is compared with all others, and with every key that changes.
+    // The limits are needed because each prefix is compared with all others, and with every changed key.
     if prefixes.len() > 1000 || prefixes.iter().map(Bytes::len).sum::<usize>() > 64 << 10 {
         return Err(CommandError::Fixed("ERR too many prefixes: a client may have 1000, of 64 KiB in total"));
     }
@@ -106,7 +106,7 @@ fn check(prefixes: &[Bytes]) -> Result<(), CommandError> {
     Ok(())
 }
 
-/// `CLIENT CACHING YES | NO`: about the next command.
+/// `CLIENT CACHING YES | NO`, which applies to the next command.
 pub(super) fn choose_caching(session: &mut Session, choice: &Bytes) -> Result<Reply, CommandError> {
     let tracking = &mut session.tracking;
     tracking.next = Some(match (choice.to_ascii_lowercase().as_slice(), tracking.wishes.kept) {

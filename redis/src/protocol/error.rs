@@ -1,4 +1,4 @@
-//! Why a command failed, worded as Redis words it so that clients sort it as they sort Redis's.
+//! Command errors. They use Redis's wording, so that clients classify them as they would with Redis.
 
 use super::reply::Reply;
 use super::unsupported;
@@ -15,75 +15,75 @@ pub(crate) enum CommandError {
     /// No such subcommand.
     #[error("ERR unknown subcommand '{subcommand}'. Try {command} HELP.")]
     UnknownSubcommand {
-        /// What was asked for.
+        /// The requested subcommand.
         subcommand: String,
-        /// Of which command, in capitals.
+        /// The command name, in upper case.
         command: &'static str,
     },
-    /// Redis has it and Annulus refuses it.
+    /// A Redis command or option that Annulus does not support.
     #[error("ERR ANNULUS unsupported: '{what}' {reason}")]
     Unsupported {
         /// The command, or the command and its option.
         what: String,
-        /// Why.
+        /// Why it is not supported.
         reason: &'static str,
     },
-    /// The command is for another kind of value than the key holds.
+    /// The key holds a value of the wrong type for the command.
     #[error("WRONGTYPE Operation against a key holding the wrong kind of value")]
     WrongType,
-    /// A change that cannot be made to what the key holds.
+    /// The change cannot be applied to the key's current value.
     #[error("{}", refusal_text(.0))]
     Refused(Refusal),
-    /// Others wrote the key each time between reading and writing. Nothing was written.
+    /// On every attempt, another client wrote the key between the read and the write. Nothing was written.
     #[error("TRYAGAIN others write the key at the same time; nothing was written")]
     Contended,
-    /// Pages of a collection were not found as its key names them. Outside of a transaction, it has changed while they were read, one
-    /// after the other; within one, they have to be read first. Nothing was written.
+    /// Some pages that a collection's key refers to were not found. Outside a transaction, the collection changed while its pages
+    /// were being read. Inside one, the pages have yet to be loaded. Nothing was written.
     #[error("TRYAGAIN the collection has changed while it was read")]
     MissingPages,
-    /// The connection ends before this is answered, and nothing was written. No client sees it.
+    /// The connection closes without a reply to this command, so no client sees this error. Nothing was written.
     #[error("CLUSTERDOWN the node stops")]
     Unanswered,
-    /// Keys that are to be read and written in one step lie in several slots. Nothing was written.
+    /// Keys that must be accessed atomically are in different hash slots. Nothing was written.
     #[error("CROSSSLOT Keys in request don't hash to the same slot")]
     CrossSlot,
-    /// Options that do not exist or do not go together.
+    /// Unknown or conflicting options.
     #[error("ERR syntax error")]
     Syntax,
-    /// An argument that must be a number and is none.
+    /// An argument is not a valid integer.
     #[error("ERR value is not an integer or out of range")]
     NotInteger,
-    /// A time to live that cannot be.
+    /// An invalid expiry time.
     #[error("ERR invalid expire time in '{0}' command")]
     ExpireTime(&'static str),
     /// A cursor that no SCAN returned.
     #[error("ERR invalid cursor")]
     Cursor,
-    /// The reply would take more room than a connection has.
+    /// The reply would exceed the connection's limit on unread replies.
     #[error("ERR reply too large (over {bytes_max} bytes, the most a connection may have untaken)")]
     ReplyTooLarge {
         /// The limit.
         bytes_max: usize,
     },
-    /// Anything else, always the same text.
+    /// Any other error with a constant text.
     #[error("{0}")]
     Fixed(&'static str),
-    /// Anything else, such as what a script has said.
+    /// Any other error, such as one raised by a script.
     #[error("{0}")]
     Text(String),
-    /// The store did not carry it out.
+    /// The store failed the request.
     #[error("{}", request_text(.0))]
     Request(#[from] RequestError),
 }
 
 impl CommandError {
-    /// A command that neither Redis nor Annulus serves, or that only Redis serves.
+    /// Returns the error for a command that is unknown, or that only Redis supports.
     pub(crate) fn not_served(arguments: &[Bytes]) -> Self {
         let name = shown(arguments.first());
         if let Some(reason) = arguments.first().and_then(|name| unsupported::reason(name)) {
             return Self::Unsupported { what: name.to_ascii_lowercase(), reason };
         }
-        // As Redis, quote what comes first and no more than 128 characters of it.
+        // Like Redis, quote only the first 128 characters of the arguments.
         let mut quoted = String::new();
         for argument in &arguments[1..] {
             if quoted.len() >= 128 {
@@ -97,12 +97,12 @@ impl CommandError {
         Self::Text(format!("ERR unknown command '{name}', with args beginning with: {quoted}"))
     }
 
-    /// Wrong number of arguments of `COMMAND SUBCOMMAND`.
+    /// Returns the error for a wrong number of arguments to a subcommand.
     pub(crate) fn subcommand_arity(command: &str, subcommand: &[u8]) -> Self {
         Self::Arity(format!("{command}|{}", String::from_utf8_lossy(subcommand).to_ascii_lowercase()))
     }
 
-    /// Options that a subcommand does not have.
+    /// Returns the error for invalid options to a subcommand.
     pub(crate) fn subcommand_options(command: &str, subcommand: &Bytes) -> Self {
         let subcommand = shown(Some(subcommand));
         Self::Text(format!(
@@ -117,7 +117,7 @@ impl From<CommandError> for Reply {
     }
 }
 
-/// An argument as an error may quote it.
+/// Returns an argument truncated for quoting in an error.
 pub(crate) fn shown(argument: Option<&Bytes>) -> String {
     let argument = argument.map_or(&[][..], |argument| &argument[..argument.len().min(128)]);
     String::from_utf8_lossy(argument).into_owned()
@@ -135,10 +135,10 @@ fn refusal_text(refusal: &Refusal) -> String {
     }
 }
 
-/// The prefix tells stock clients what to do: OVERLOADED is an error like any other, so that clients do not add to the load;
-/// LOADING, CLUSTERDOWN and TRYAGAIN are tried again after a pause by those
-/// that try anything again; the others are handed to the caller. So UNCERTAIN is none of Redis's: an increment must not be repeated
-/// by a library that cannot know whether it has taken place.
+/// Returns the error reply for a store error. Its prefix determines how standard clients react: those that retry at all retry
+/// LOADING, CLUSTERDOWN and TRYAGAIN after a backoff, and pass other errors to the caller. OVERLOADED is not a Redis prefix, so
+/// that retries do not add to the load. Neither is UNCERTAIN, because a library must not repeat an increment that may have been
+/// applied.
 fn request_text(error: &RequestError) -> String {
     match error {
         RequestError::NoRing => format!("LOADING {error}"),

@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 
-/// Splits a line into words with the quoting rules of Redis: `"…"` with `\n`, `\xHH` and the like, `'…'` with `\'`.
-/// `None`: the quotes do not balance.
+/// Splits a line into words with the quoting rules of Redis: `"…"` with `\n`, `\xHH` and the like, `'…'` with `\'`. Returns
+/// `None` if the quotes are unbalanced.
 pub(crate) fn split_words(line: &[u8]) -> Option<Vec<Bytes>> {
     let mut words = Vec::new();
     let mut rest = line;
@@ -24,7 +24,7 @@ fn take_word(mut rest: &[u8]) -> Option<(Vec<u8>, &[u8])> {
             [byte, ..] if byte.is_ascii_whitespace() => return Some((word, rest)),
             [quote @ (b'"' | b'\''), after @ ..] => {
                 rest = take_quoted(*quote, after, &mut word)?;
-                // A closing quote ends the word; what follows without a space is an error, not a longer word.
+                // A closing quote ends the word. Anything but whitespace directly after it is an error.
                 return rest.first().is_none_or(u8::is_ascii_whitespace).then_some((word, rest));
             }
             [byte, after @ ..] => {
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn words_quotes_and_escapes() {
+    fn words_are_split_with_quotes_and_escapes() {
         assert_eq!(words("  SET  a b "), Some(vec!["SET".into(), "a".into(), "b".into()]));
         assert_eq!(
             words(r#"SET "a b\n\x41\"" 'it\'s' "#),

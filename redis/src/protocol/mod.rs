@@ -1,4 +1,4 @@
-//! What travels: requests as they are parsed, and replies and errors as clients read them.
+//! The wire protocol: parses requests, and encodes replies and errors.
 
 pub(crate) mod error;
 pub(crate) mod inline;
@@ -7,6 +7,6 @@ pub(crate) mod parse;
 pub(crate) mod reply;
 pub(crate) mod unsupported;
 
-/// Version of Redis whose commands and replies are followed, told to clients that choose by it: some keep copies of what they read from
-/// 7.4 on only. Of 8.0 and later ones they expect modules and vector sets.
+/// The Redis version whose commands and replies Annulus follows and reports. Clients enable features by version: some use
+/// client-side caching only from 7.4, and from 8.0 they expect modules and vector sets.
 pub(crate) const REDIS_VERSION: &str = "7.4.5";

@@ -1,4 +1,4 @@
-//! Replies on their way out: small ones gathered in one buffer, large values passed on without a copy.
+//! The output buffer. Small replies are copied into one buffer, and large values are written without copying.
 
 use bytes::{Buf, Bytes, BytesMut};
 use std::collections::VecDeque;
@@ -7,17 +7,17 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use tokio::io::AsyncWrite;
 
-/// Values from this length on are written from where they are, in bytes.
+/// Values of at least this many bytes are written without copying.
 const PASS_ON_BYTES_MIN: usize = 8 << 10;
-/// Most pieces handed to the socket at once.
+/// Maximum number of slices in one vectored write.
 const SLICES_MAX: usize = 32;
-/// A gathering buffer larger than this is given back when it is empty, in bytes.
+/// A copy buffer with a larger capacity than this is freed when it becomes empty, in bytes.
 const KEEP_BYTES_MAX: usize = 64 << 10;
 
 /// Bytes to be written, in order.
 #[derive(Debug, Default)]
 pub(crate) struct Output {
-    /// Pieces that are complete; the gathering buffer comes after them.
+    /// Completed chunks, which are written before the copy buffer `gathered`.
     pieces: VecDeque<Bytes>,
     gathered: BytesMut,
     bytes: usize,
@@ -25,7 +25,7 @@ pub(crate) struct Output {
 }
 
 impl Output {
-    /// Bytes not yet taken by the socket.
+    /// Returns the number of bytes not yet written to the socket.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
@@ -48,7 +48,7 @@ impl Output {
         self.pieces.push_back(value);
     }
 
-    /// All of it in one piece.
+    /// Returns all output as one contiguous buffer.
     pub(crate) fn into_bytes(mut self) -> Bytes {
         if self.pieces.is_empty() {
             return self.gathered.freeze();
@@ -57,10 +57,10 @@ impl Output {
         Bytes::from(self.pieces.make_contiguous().concat())
     }
 
-    /// Writes as much as the socket takes. Ready when everything is written and flushed.
+    /// Writes as much as the socket accepts. Ready when everything is written and flushed.
     ///
     /// # Errors
-    /// The socket's.
+    /// Fails if writing to the socket fails.
     pub(crate) fn poll_write<IO: AsyncWrite + Unpin>(
         &mut self,
         io: &mut IO,

@@ -1,7 +1,7 @@
-//! Requests out of a byte stream: arrays of bulk strings, and inline commands.
+//! Parses requests from a byte stream: arrays of bulk strings, and inline commands.
 //!
-//! The parser owns no bytes. It walks the connection's read buffer, remembers how far it has come, and when a request
-//! is complete cuts it off the front of the buffer: every argument is a slice of what was read, never a copy.
+//! The parser owns no bytes. It scans the connection's read buffer, remembers its position, and splits each complete request off
+//! the front of the buffer. Every argument is a slice of that buffer, never a copy.
 
 use super::error::CommandError;
 use super::inline;
@@ -10,40 +10,42 @@ use bytes::{Buf, Bytes, BytesMut};
 use std::ops::Range;
 use std::time::Duration;
 
-/// Longest inline command and longest header line, in bytes, as in Redis.
+/// Maximum length of an inline command or header line in bytes, as in Redis.
 const LINE_BYTES_MAX: usize = 64 << 10;
-/// Longest argument that is skipped with an error; a longer one ends the connection. In bytes, as in Redis.
+/// Maximum length of an oversized argument that is skipped with an error, in bytes. A longer one closes the connection, as in
+/// Redis.
 const SKIP_BYTES_MAX: i64 = 512 << 20;
 
-/// Besides its bytes an argument takes this: its place while it is read, then the slice. In bytes.
+/// Memory overhead of an argument, in bytes: its range during parsing, and then its slice.
 pub(crate) const ARGUMENT_BYTES: usize = size_of::<Range<usize>>() + size_of::<Bytes>();
 
 /// The parser retains capacity for at most this many arguments between requests.
 const RETAINED_ARGUMENTS_MAX: usize = 256;
 
-/// Most arguments of a request before a login, as in Redis.
+/// Maximum number of arguments of a request before authentication, as in Redis.
 const UNAUTHENTICATED_ARGUMENTS_MAX: i64 = 10;
-/// Longest request before a login, in bytes. Redis takes 16 KiB for each argument, which is much for 10,000 connections.
+/// Maximum size of a request before authentication, in bytes. Redis allows 16 KiB per argument, which is too much for 10,000
+/// connections.
 const UNAUTHENTICATED_BYTES_MAX: usize = 4 << 10;
 
-/// What came next on a connection.
+/// A parsed request.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Request {
     /// A command with its arguments, the name first; never empty.
     Command {
         /// Slices of the read buffer.
         arguments: Vec<Bytes>,
-        /// Bytes that the request took on the wire.
+        /// Size of the request on the wire, in bytes.
         bytes: usize,
     },
-    /// A request over a limit, which was read to its end and dropped.
+    /// A request that exceeded a limit. It was read to its end and discarded.
     Oversize(Oversize),
 }
 
 /// Which limit a request exceeded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Oversize {
-    /// One argument is longer than any key or value may be.
+    /// An argument is longer than the maximum key and value lengths.
     #[error("ERR value too large ({bytes} bytes, limit {bytes_max})")]
     Argument {
         /// Its length.
@@ -51,13 +53,13 @@ pub(crate) enum Oversize {
         /// The limit.
         bytes_max: usize,
     },
-    /// All that clients may hold together is held by others.
+    /// Other clients hold too much of the shared client memory.
     #[error("OVERLOADED other clients hold so much that there is no memory for a request of {bytes} bytes")]
     NoRoom {
-        /// What it would take.
+        /// The memory that the request needs.
         bytes: usize,
     },
-    /// All arguments together.
+    /// The arguments together are too large.
     #[error("ERR command too large (over {bytes_max} bytes, the most a connection may have unanswered)")]
     Request {
         /// The limit.
@@ -65,31 +67,31 @@ pub(crate) enum Oversize {
     },
 }
 
-/// Bytes that are not the Redis protocol; the connection cannot go on.
+/// Input that violates the Redis protocol. The connection has to be closed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum ProtocolError {
-    /// The number of arguments is no number or over the limit.
+    /// The argument count is not a number, or exceeds the limit.
     #[error("ERR Protocol error: invalid multibulk length")]
     ArgumentCount,
-    /// The length of an argument is no number or over what can be skipped.
+    /// An argument length is not a number, or is too large to skip.
     #[error("ERR Protocol error: invalid bulk length")]
     BulkLength,
     /// An argument does not start with `$`.
     #[error("ERR Protocol error: expected '$', got '{0}'")]
     NoBulk(char),
-    /// The number of arguments has no end.
+    /// The line with the argument count is too long.
     #[error("ERR Protocol error: too big mbulk count string")]
     LongArgumentCount,
-    /// The length of an argument has no end.
+    /// The line with an argument length is too long.
     #[error("ERR Protocol error: too big bulk count string")]
     LongBulkLength,
-    /// More arguments than a client may send before its login.
+    /// The request has more arguments than are allowed before authentication.
     #[error("ERR Protocol error: unauthenticated multibulk length")]
     UnauthenticatedArgumentCount,
-    /// A longer request than a client may send before its login.
+    /// The request is larger than is allowed before authentication.
     #[error("ERR Protocol error: unauthenticated bulk length")]
     UnauthenticatedBulkLength,
-    /// An inline command has no end.
+    /// An inline command is too long.
     #[error("ERR Protocol error: too big inline request")]
     LongInline,
     /// The quotes of an inline command do not balance.
@@ -101,20 +103,20 @@ pub(crate) enum ProtocolError {
 #[derive(Debug)]
 pub(crate) struct RequestParser {
     bounds: Bounds,
-    /// Everything in the buffer before this is understood.
+    /// Everything in the buffer before this offset has been parsed.
     position: usize,
-    /// Between `position` and this there is no line end.
+    /// There is no line ending between `position` and this offset.
     searched: usize,
-    /// Arguments of the request under way that are still to come.
+    /// Number of arguments of the current request that are still to come.
     arguments_left: usize,
     /// Length of the argument whose bytes come next.
     bulk: Option<usize>,
     arguments: Vec<Range<usize>>,
-    /// Set once the request under way is known to be over a limit: it is dropped as it comes in.
+    /// Set once the current request is known to exceed a limit. The rest of it is discarded as it arrives.
     oversize: Option<Oversize>,
     /// Bytes still to be dropped.
     skip: usize,
-    /// Whether the client has logged in; before that, little is accepted from it.
+    /// Whether the client has authenticated. Until then, only small requests are accepted.
     pub(crate) authenticated: bool,
 }
 
@@ -126,7 +128,7 @@ struct Bounds {
 }
 
 impl RequestParser {
-    /// A parser under these limits.
+    /// Creates a parser that enforces these limits.
     pub(crate) fn new(limits: &Limits) -> Self {
         let bounds = Bounds {
             arguments_max: limits.command_arguments_max,
@@ -146,10 +148,10 @@ impl RequestParser {
         }
     }
 
-    /// The next request, cut off the front of `input`; `None`: more bytes are needed.
+    /// Splits the next request off the front of `input`. Returns `None` if more bytes are needed.
     ///
     /// # Errors
-    /// The bytes are not the protocol. Nothing that follows them can be understood.
+    /// Fails if the input violates the protocol. Nothing after that point can be parsed.
     pub(crate) fn next(&mut self, input: &mut BytesMut) -> Result<Option<Request>, ProtocolError> {
         loop {
             if self.arguments_left == 0 {
@@ -176,12 +178,12 @@ impl RequestParser {
         }
     }
 
-    /// How many bytes more the argument under way needs, beyond those in the buffer.
+    /// Returns how many more bytes the current argument needs, beyond those in the buffer.
     pub(crate) fn bytes_wanted(&self, input: &BytesMut) -> usize {
         self.bulk.map_or(0, |length| (self.position + length + 2).saturating_sub(input.len()))
     }
 
-    /// Bytes that the request under way takes or has announced, with the places of its arguments.
+    /// Returns the bytes that the current request uses or has announced, including the overhead of its arguments.
     pub(crate) fn held_bytes(&self) -> usize {
         self.position + self.bulk.unwrap_or(0) + self.arguments.len() * ARGUMENT_BYTES
     }
@@ -192,12 +194,12 @@ impl RequestParser {
         self.skip_argument(input);
     }
 
-    /// Whether a request has begun and not ended.
+    /// Whether a request has been partly parsed.
     pub(crate) fn is_within_request(&self) -> bool {
         self.arguments_left > 0
     }
 
-    /// Reads `*N`. `false`: more bytes are needed.
+    /// Parses `*N`. Returns `false` if more bytes are needed.
     fn begin(&mut self, input: &mut BytesMut) -> Result<bool, ProtocolError> {
         let Some(line) = self.line(input, ProtocolError::LongArgumentCount)? else { return Ok(false) };
         let count = integer(&input[line][1..]).ok_or(ProtocolError::ArgumentCount)?;
@@ -215,7 +217,7 @@ impl RequestParser {
         Ok(true)
     }
 
-    /// Reads one `$N` and its bytes. `false`: more bytes are needed.
+    /// Parses one `$N` and its bytes. Returns `false` if more bytes are needed.
     fn argument(&mut self, input: &mut BytesMut) -> Result<bool, ProtocolError> {
         if self.bulk.is_none() && self.skip == 0 && !self.bulk_header(input)? {
             return Ok(false);
@@ -272,7 +274,7 @@ impl RequestParser {
         self.drop_parsed(input);
     }
 
-    /// Reads a line of words, of which there may be none. `None`: more bytes are needed.
+    /// Parses an inline command, which may be empty. Returns `None` if more bytes are needed.
     fn inline(&mut self, input: &mut BytesMut) -> Result<Option<Request>, ProtocolError> {
         let Some(line) = self.line(input, ProtocolError::LongInline)? else { return Ok(None) };
         let arguments = inline::split_words(&input[line]).ok_or(ProtocolError::Quotes)?;
@@ -293,7 +295,7 @@ impl RequestParser {
         Request::Command { arguments, bytes }
     }
 
-    /// The next line without its end, as a range of the buffer; `None`: its end has not come yet.
+    /// Returns the range of the next line in the buffer, without its line ending, or `None` if the line is incomplete.
     fn line(&mut self, input: &[u8], endless: ProtocolError) -> Result<Option<Range<usize>>, ProtocolError> {
         let start = self.position;
         let bytes_max = match self.authenticated {
@@ -323,7 +325,7 @@ impl RequestParser {
     }
 }
 
-/// A decimal number as Redis writes it: no sign but `-`, no leading zeros, no spaces.
+/// Parses a decimal integer in Redis's canonical form: no `+`, no leading zeros, no spaces.
 pub(crate) fn integer(text: &[u8]) -> Option<i64> {
     match text {
         b"0" | [b'1'..=b'9', ..] | [b'-', b'1'..=b'9', ..] => std::str::from_utf8(text).ok()?.parse().ok(),
@@ -331,20 +333,20 @@ pub(crate) fn integer(text: &[u8]) -> Option<i64> {
     }
 }
 
-/// Longest time that a command can be asked to wait, in milliseconds. Redis takes twice as much, less the time since 1970.
+/// Maximum timeout of a blocking command, in milliseconds. Redis accepts twice as much, minus the current Unix time.
 const TIMEOUT_MS_MAX: u64 = 1 << 62;
 
-/// For how long a command is to wait that is given milliseconds; zero: for ever.
+/// Parses a timeout in milliseconds. Zero means no timeout.
 pub(crate) fn timeout_of_ms(text: &[u8]) -> Result<Duration, CommandError> {
     timeout(integer(text).ok_or(CommandError::Fixed("ERR timeout is not an integer or out of range"))?)
 }
 
-/// The same of seconds, which may have a fraction.
+/// Parses a timeout in seconds, which may be fractional. Zero means no timeout.
 pub(crate) fn timeout_of_seconds(text: &[u8]) -> Result<Duration, CommandError> {
     let seconds = std::str::from_utf8(text).ok().and_then(|text| text.parse::<f64>().ok());
     let seconds = seconds.filter(|seconds| !seconds.is_nan());
     let seconds = seconds.ok_or(CommandError::Fixed("ERR timeout is not a float or out of range"))?;
-    // More than there are milliseconds is the most there are.
+    // The cast saturates if the value is out of range.
     timeout((seconds * 1000.0).ceil() as i64)
 }
 
@@ -371,7 +373,7 @@ mod tests {
         }
     }
 
-    /// Feeds the chunks one by one and returns everything that was understood.
+    /// Feeds the chunks to a parser one by one. Returns the parsed requests, and the error if there was one.
     fn feed<'a>(chunks: impl IntoIterator<Item = &'a [u8]>) -> (Vec<Request>, Option<ProtocolError>) {
         let (mut parser, mut input) = (RequestParser::new(&limits()), BytesMut::new());
         let mut requests = Vec::new();
@@ -440,20 +442,20 @@ mod tests {
         }
 
         #[test]
-        fn integers_read_as_they_are_written(value: i64) {
+        fn integers_round_trip(value: i64) {
             prop_assert_eq!(integer(value.to_string().as_bytes()), Some(value));
         }
     }
 
     #[test]
-    fn integers_that_are_none() {
+    fn invalid_integers_are_rejected() {
         for text in ["", "-", "+1", "01", "-0", " 1", "1 ", "1.0", "9223372036854775808", "99999999999999999999"] {
             assert_eq!(integer(text.as_bytes()), None, "{text}");
         }
     }
 
     #[test]
-    fn a_value_over_the_limit_is_skipped_and_the_connection_goes_on() {
+    fn oversized_value_is_skipped_and_parsing_continues() {
         let mut bytes = encoded(&[b"SET".to_vec(), b"a".to_vec(), vec![b'x'; 100], b"EX".to_vec()]);
         bytes.extend(encoded(&[b"PING".to_vec()]));
         for chunk in [1, 7, 1000] {
@@ -478,7 +480,7 @@ mod tests {
     }
 
     #[test]
-    fn protocol_errors() {
+    fn protocol_errors_have_the_texts_of_redis() {
         let error = |bytes: &[u8]| whole(bytes).1.map(|error| error.to_string()).unwrap_or_default();
         assert_eq!(error(b"*9\r\n"), "ERR Protocol error: invalid multibulk length");
         assert_eq!(error(b"*x\r\n"), "ERR Protocol error: invalid multibulk length");
@@ -491,7 +493,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_a_request_too() {
+    fn empty_requests_are_ignored() {
         let (requests, error) = whole(b"\r\n*0\r\n*-1\r\n  \r\nPING\r\n");
         assert_eq!(error, None);
         assert_eq!(requests.len(), 1);

@@ -1,4 +1,4 @@
-//! Replies, and how they look in RESP2 and in RESP3.
+//! Replies, and their encoding in RESP2 and RESP3.
 
 use super::output::Output;
 use bytes::Bytes;
@@ -8,7 +8,7 @@ use std::io::Write as _;
 /// Which version of the protocol a connection speaks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Protocol {
-    /// What every connection starts with.
+    /// The default for a new connection.
     #[default]
     Resp2,
     /// After `HELLO 3`.
@@ -16,7 +16,7 @@ pub(crate) enum Protocol {
 }
 
 impl Protocol {
-    /// As HELLO names it.
+    /// Returns the version number that `HELLO` uses.
     pub(crate) fn number(self) -> u32 {
         match self {
             Self::Resp2 => 2,
@@ -30,45 +30,45 @@ impl Protocol {
 pub(crate) enum Reply {
     /// `+OK` and the like.
     Status(&'static str),
-    /// The same with a text that a script has made.
+    /// A status reply whose text is built at run time, for example by a script.
     State(String),
     /// `-ERR …`, without the dash.
     Error(String),
-    /// A number.
+    /// An integer.
     Integer(i64),
-    /// A value.
+    /// A bulk string.
     Bulk(Bytes),
-    /// Text that is made for the reply.
+    /// A bulk string from text that is built at run time.
     Text(String),
-    /// Text that is always the same.
+    /// A bulk string from constant text.
     Word(&'static str),
-    /// Nothing there.
+    /// A null.
     Null,
-    /// Nothing there, where an array was expected.
+    /// A null in place of an array.
     NullArray,
-    /// Several replies.
+    /// An array of replies.
     Array(Vec<Self>),
-    /// What a client is sent without having asked for it just now; in RESP2 an array.
+    /// An out-of-band push message; in RESP2 an array.
     Push(Vec<Self>),
-    /// Replies one behind the other, to one command.
+    /// Several consecutive replies to one command.
     Several(Vec<Self>),
-    /// A number with a fraction; in RESP2 text.
+    /// A floating-point number; in RESP2 a bulk string.
     Double(f64),
-    /// What was found in streams, by their names; in RESP2 an array of pairs.
+    /// Stream entries by stream name; in RESP2 an array of pairs.
     Streams(Vec<(Self, Self)>),
-    /// Pairs; in RESP2 a flat array.
+    /// A map; in RESP2 a flat array.
     Map(Vec<(Self, Self)>),
-    /// Pairs in an order, perhaps with repetition; in RESP2 a flat array, in RESP3 an array of arrays.
+    /// Ordered pairs that may repeat; in RESP2 a flat array, in RESP3 an array of arrays.
     Pairs(Vec<(Self, Self)>),
-    /// Several replies in no order; in RESP2 an array.
+    /// An unordered set; in RESP2 an array.
     Set(Vec<Self>),
-    /// Text in a format that three letters name; in RESP2 a plain bulk string.
+    /// Text with a three-letter format code; in RESP2 a plain bulk string.
     Verbatim([u8; 3], Bytes),
     /// An integer of any length, in digits; in RESP2 a bulk string.
     BigNumber(Bytes),
-    /// Yes or no; in RESP2 1 or 0.
+    /// A boolean; in RESP2 1 or 0.
     Boolean(bool),
-    /// A reply that has been encoded before, for both versions alike.
+    /// An already encoded reply, which is sent unchanged in both protocol versions.
     Encoded(Bytes),
 }
 
@@ -81,22 +81,22 @@ impl Reply {
         matches!(self, Self::Error(_))
     }
 
-    /// Text for people.
+    /// Returns a verbatim reply with human-readable text.
     pub(crate) fn verbatim(text: String) -> Self {
         Self::Verbatim(*b"txt", Bytes::from(text))
     }
 
-    /// A number of things.
+    /// Returns an integer reply for a count.
     pub(crate) fn count(count: usize) -> Self {
         Self::Integer(i64::try_from(count).unwrap_or(i64::MAX))
     }
 
-    /// A number that is not negative.
+    /// Returns an integer reply for an unsigned number.
     pub(crate) fn number(number: u64) -> Self {
         Self::Integer(i64::try_from(number).unwrap_or(i64::MAX))
     }
 
-    /// Bytes that waiting for its turn costs, roughly.
+    /// Returns the approximate memory that the reply uses while it is queued, in bytes.
     pub(crate) fn bytes(&self) -> usize {
         match self {
             Self::Bulk(bytes) | Self::Encoded(bytes) | Self::Verbatim(_, bytes) | Self::BigNumber(bytes) => {
@@ -119,7 +119,7 @@ impl Reply {
         }
     }
 
-    /// Appends the reply as the protocol writes it.
+    /// Encodes the reply and appends it to the output.
     pub(crate) fn encode(self, protocol: Protocol, output: &mut Output) {
         let resp3 = protocol == Protocol::Resp3;
         match self {
@@ -182,7 +182,7 @@ impl Reply {
     }
 }
 
-/// A number as Redis writes it.
+/// Formats a floating-point number as Redis does.
 pub(crate) fn number_text(number: f64) -> String {
     let magnitude = number.abs();
     if magnitude.is_infinite() {
@@ -223,7 +223,7 @@ fn aggregate(output: &mut Output, kind: u8, items: Vec<Reply>, protocol: Protoco
     }
 }
 
-/// An error is one line on the wire, whatever arguments it quotes.
+/// Replaces line breaks with spaces. An error must be one line on the wire, whatever arguments it quotes.
 fn one_line(text: &str) -> std::borrow::Cow<'_, str> {
     if text.contains(['\r', '\n']) { text.replace(['\r', '\n'], " ").into() } else { text.into() }
 }
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn both_versions() {
+    async fn replies_are_encoded_in_resp2_and_resp3() {
         let map =
             || Reply::Map(vec![(Reply::Word("a"), Reply::Integer(-1)), (Reply::Text("b".into()), Reply::Null)]);
         let cases = [

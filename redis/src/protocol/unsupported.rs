@@ -1,29 +1,29 @@
-//! Commands that Redis has and Annulus refuses, and why.
+//! Redis commands that Annulus does not support, and the reasons.
 //!
-//! A command is refused rather than served with a promise that cannot be kept. Every refusal reads
-//! `ERR ANNULUS unsupported: 'NAME' REASON`.
+//! Annulus rejects a command if it cannot provide the command's guarantees. Every such error has the form `ERR ANNULUS
+//! unsupported: 'NAME' REASON`.
 
-/// Why the command of this name, in whatever case, is refused; `None`: Redis does not know it either.
+/// Returns why a command is not supported, or `None` if Redis does not know it either. The name is case-insensitive.
 pub(crate) fn reason(name: &[u8]) -> Option<&'static str> {
     let name = std::str::from_utf8(name).ok()?.to_ascii_lowercase();
     let family = FAMILIES.iter().find(|family| family.names.split_whitespace().any(|known| known == name))?;
     Some(family.reason)
 }
 
-/// Commands that are refused for one reason.
+/// Commands that are unsupported for the same reason.
 struct Family {
     names: &'static str,
     reason: &'static str,
 }
 
-/// Reason for refusing a condition on several keys.
+/// The reason for rejecting a condition on several keys.
 pub(crate) const TOGETHER: &str = "NX and XX test several keys in one step; there is no place where all of them could be read and written at once";
 
-/// Reason for refusing fields that expire.
+/// The reason for rejecting hash field expiry.
 pub(crate) const EXPIRING_FIELDS: &str =
     "needs spec.dataLevel 3: set it once all nodes run this version and none is to go back";
 
-/// Reason for refusing the debugger of scripts.
+/// The reason for rejecting the script debugger.
 pub(crate) const DEBUGGER: &str = "is not offered: a script runs within a second or not at all";
 
 static FAMILIES: &[Family] = &[
@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_redis_has_and_annulus_has_not_is_told_apart_from_what_neither_has() {
+    fn unsupported_commands_are_distinguished_from_unknown_ones() {
         assert!(reason(b"Shutdown").is_some_and(|reason| reason.contains("operator")));
         assert_eq!(reason(b"frobnicate"), None);
     }

@@ -1,4 +1,4 @@
-//! The open connections: their state for CLIENT LIST, and how they are ended.
+//! The open connections: their state for `CLIENT LIST`, and the signals that close them.
 
 use crate::broker::Mailbox;
 use crate::clients::Ends;
@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering::Relaxed, Ordering::SeqCst};
 use tokio::sync::oneshot;
 
-/// Most bytes of messages that a subscriber has yet to take, as in Redis.
+/// Maximum size of a subscriber's unread messages in bytes, as in Redis.
 pub(crate) const MAILBOX_BYTES_MAX: usize = 32 << 20;
 
 /// All open connections of one server.
@@ -23,112 +23,112 @@ pub(crate) struct Clients {
     open: Mutex<BTreeMap<u64, Arc<Client>>>,
 }
 
-/// One connection, as others see it.
+/// The state of a connection that other tasks can access.
 #[derive(Debug)]
 pub(crate) struct Client {
-    /// Never used twice by one process.
+    /// Unique within this process.
     pub(crate) id: u64,
-    /// Addresses of both ends.
+    /// Addresses of both endpoints.
     pub(crate) ends: Ends,
-    /// Kept once it has logged in.
+    /// Cannot be taken away once the client has logged in.
     permit: ConnectionPermit,
     /// When it was accepted, in milliseconds since 1970.
     pub(crate) since_ms: u64,
     /// When it last sent a command, in milliseconds since 1970.
     pub(crate) active_ms: AtomicU64,
-    /// Place of its last command in the table.
+    /// Index of its last command in the command table.
     pub(crate) last_command: AtomicUsize,
-    /// Whom it is taken for; `None`: it has not logged in.
+    /// The client's login, or `None` if it is unauthenticated.
     login: Mutex<Option<Login>>,
-    /// What it says of itself.
+    /// The names that the client has set.
     pub(crate) names: Mutex<Names>,
     /// Messages from channels that it has subscribed to.
     pub(crate) mailbox: Arc<Mailbox>,
-    /// 2 or 3.
+    /// The RESP version: 2 or 3.
     pub(crate) protocol: AtomicU32,
-    /// What it has chosen and begun.
+    /// A summary of its session state.
     pub(crate) choices: Mutex<Choices>,
-    /// What it holds.
+    /// Its memory usage and traffic.
     pub(crate) holds: Holds,
-    /// Ends its command that waits for something to take. Nothing else is under way meanwhile.
+    /// Unblocks its blocked command. No other command is in flight while one is blocked.
     blocked: Mutex<Option<oneshot::Sender<Unblock>>>,
     stop: AtomicBool,
-    /// Whether a client has asked for that.
+    /// Whether it was stopped by `CLIENT KILL`.
     killed: AtomicBool,
-    /// It closes behind its next reply.
+    /// Whether it closes after its next reply.
     closes: AtomicBool,
-    /// Nothing more comes from it.
+    /// Whether the client has closed its sending side.
     gone: AtomicBool,
     /// Whether it is a sidecar.
     pub(crate) sidecar: AtomicBool,
 }
 
-/// What a command answers that CLIENT UNBLOCK ends.
+/// How a command replies when `CLIENT UNBLOCK` ends it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Unblock {
-    /// That its time is over.
+    /// As if it had timed out.
     Timeout,
-    /// An error.
+    /// With an error.
     Error,
 }
 
-/// What a connection holds, as CLIENT LIST tells it.
+/// A connection's memory usage and traffic, for `CLIENT LIST`.
 #[derive(Debug, Default)]
 pub(crate) struct Holds {
-    /// Bytes read and not yet begun.
+    /// Bytes of input that has been read but not started.
     pub(crate) input_bytes: AtomicUsize,
-    /// Bytes of room for them.
+    /// Capacity of the input buffers, in bytes.
     pub(crate) input_room_bytes: AtomicUsize,
-    /// Bytes of requests under way.
+    /// Bytes of requests in flight.
     pub(crate) request_bytes: AtomicUsize,
     /// Bytes of the open transaction and of subscriptions.
     pub(crate) session_bytes: AtomicUsize,
-    /// Bytes of replies that have yet to be taken.
+    /// Bytes of unread replies.
     pub(crate) output_bytes: AtomicUsize,
-    /// Bytes read and written since it began.
+    /// Total bytes read from the connection.
     pub(crate) received_bytes: AtomicU64,
-    /// The same of what was written.
+    /// Total bytes written to the connection.
     pub(crate) sent_bytes: AtomicU64,
-    /// Commands since it began.
+    /// Total number of commands.
     pub(crate) commands: AtomicU64,
 }
 
-/// What a connection has chosen and begun, as CLIENT LIST tells it.
+/// A summary of a connection's session state, for `CLIENT LIST`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Choices {
     pub(crate) database: u32,
-    /// Subscriptions to channels, patterns, and channels of shards.
+    /// Number of subscriptions to channels, patterns and shard channels.
     pub(crate) subscriptions: [usize; 3],
-    /// Commands since MULTI; `None`: there was none.
+    /// Number of commands queued since MULTI, or `None` outside a transaction.
     pub(crate) queued: Option<usize>,
-    /// Keys.
+    /// Number of watched keys.
     pub(crate) watched: usize,
-    /// The client that gets its invalidations, zero for itself; `None`: it keeps no copies.
+    /// The ID of the client that gets its invalidations, or zero for itself. `None` if tracking is off.
     pub(crate) redirect: Option<u64>,
-    /// Whether that is of all keys, wherever it has read them.
+    /// Whether tracking is in broadcast mode (`BCAST`).
     pub(crate) keeps_anything: bool,
 }
 
 impl Choices {
-    /// Whether it listens to anything.
+    /// Whether the connection has any subscription.
     pub(crate) fn listens(&self) -> bool {
         self.subscriptions != [0; 3]
     }
 }
 
-/// What a client says of itself.
+/// The names that a client has set for itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Names {
-    /// By CLIENT SETNAME or HELLO.
+    /// Set by `CLIENT SETNAME` or `HELLO`.
     pub(crate) name: String,
-    /// By CLIENT SETINFO LIB-NAME.
+    /// Set by `CLIENT SETINFO LIB-NAME`.
     pub(crate) library: String,
-    /// By CLIENT SETINFO LIB-VER.
+    /// Set by `CLIENT SETINFO LIB-VER`.
     pub(crate) library_version: String,
 }
 
 impl Clients {
-    /// Notes a connection as open.
+    /// Registers an open connection.
     pub(crate) fn enter(self: &Arc<Self>, ends: Ends, permit: ConnectionPermit, now_ms: u64) -> Entry {
         let client = Arc::new(Client {
             id: self.last_id.fetch_add(1, Relaxed) + 1,
@@ -154,42 +154,42 @@ impl Clients {
         Entry { clients: self.clone(), client }
     }
 
-    /// Whether this one is open.
+    /// Whether the connection with this ID is open.
     pub(crate) fn has(&self, id: u64) -> bool {
         self.open.lock().contains_key(&id)
     }
 
-    /// The connection of this id; `None`: it is not open any more.
+    /// Returns the connection with this ID, or `None` if it is closed.
     pub(crate) fn find(&self, id: u64) -> Option<Arc<Client>> {
         self.open.lock().get(&id).cloned()
     }
 
-    /// How many are open.
+    /// Returns the number of open connections.
     pub(crate) fn count(&self) -> usize {
         self.open.lock().len()
     }
 
-    /// How many wait for something to take.
+    /// Returns the number of blocked connections.
     pub(crate) fn blocked_count(&self) -> usize {
         self.all().iter().filter(|client| client.is_blocked()).count()
     }
 
-    /// Ends what a connection waits for. Whether it waits for anything.
+    /// Unblocks a connection. Returns whether it was blocked.
     pub(crate) fn unblock(&self, id: u64, how: Unblock) -> bool {
         self.find(id).is_some_and(|client| client.unblock(how))
     }
 
-    /// All of them by id.
+    /// Returns all open connections, ordered by ID.
     pub(crate) fn all(&self) -> Vec<Arc<Client>> {
         self.open.lock().values().cloned().collect()
     }
 
-    /// Where they are.
+    /// Returns the IP addresses of all connected clients.
     pub(crate) fn addresses(&self) -> Vec<IpAddr> {
         self.open.lock().values().filter_map(|client| Some(client.ends.remote?.ip())).collect()
     }
 
-    /// Tells those to end whose login is revoked, and returns them.
+    /// Stops the connections whose login has been revoked, and returns them.
     pub(crate) fn stop_revoked(&self, revoked: impl Fn(&Login) -> bool) -> Vec<Arc<Client>> {
         let mut clients = self.all();
         clients.retain(|client| !client.is_stopped() && client.login.lock().as_ref().is_some_and(&revoked));
@@ -197,49 +197,50 @@ impl Clients {
         clients
     }
 
-    /// Tells all of them to close behind their next replies: then a client that asks, waits and thinks has no request under way.
+    /// Makes all connections close after their next reply. At that moment, a client that waits for each reply has no request in
+    /// flight.
     pub(crate) fn close_all(&self) {
         self.all().iter().for_each(|client| client.closes.store(true, SeqCst));
     }
 
-    /// Tells all of them to end.
+    /// Stops all connections.
     pub(crate) fn stop_all(&self) {
         self.all().iter().for_each(|client| client.stop());
     }
 }
 
 impl Client {
-    /// Tells it to take no more requests, to answer those it has, and to close.
+    /// Makes the connection stop reading requests, answer those that it has read, and close.
     pub(crate) fn stop(&self) {
         self.stop.store(true, SeqCst);
         self.unblock(Unblock::Timeout);
         self.mailbox.wake();
     }
 
-    /// The same, as a client has asked for.
+    /// Stops the connection on behalf of `CLIENT KILL`.
     pub(crate) fn kill(&self) {
         self.killed.store(true, SeqCst);
         self.stop();
     }
 
-    /// Whether a client has asked for its end.
+    /// Whether the connection was stopped by `CLIENT KILL`.
     pub(crate) fn is_killed(&self) -> bool {
         self.killed.load(SeqCst)
     }
 
-    /// Nothing more comes from it.
+    /// Records that the client has closed its sending side, and unblocks it.
     pub(crate) fn leave(&self) {
         self.gone.store(true, SeqCst);
         self.unblock(Unblock::Timeout);
     }
 
-    /// Ends what it waits for. Whether it waits for anything.
+    /// Unblocks the connection. Returns whether it was blocked.
     fn unblock(&self, how: Unblock) -> bool {
-        // A command that has ended does not listen any more.
+        // Sending fails if the command has already finished.
         self.blocked.lock().take().is_some_and(|command| command.send(how).is_ok())
     }
 
-    /// Sets its user; `None`: it has to log in.
+    /// Sets the connection's login. `None` makes it unauthenticated.
     pub(crate) fn log_in(&self, login: Option<Login>) {
         if login.is_some() {
             self.permit.log_in();
@@ -247,49 +248,49 @@ impl Client {
         *self.login.lock() = login;
     }
 
-    /// How it has logged in.
+    /// Returns the connection's login.
     pub(crate) fn login(&self) -> Option<Login> {
         self.login.lock().clone()
     }
 
-    /// Whom it is taken for.
+    /// Returns the connection's user.
     pub(crate) fn user(&self) -> Option<Arc<User>> {
         self.login.lock().as_ref().map(|login| login.user.clone())
     }
 
-    /// Notes that a command waits, and returns what tells it to end.
+    /// Marks the connection as blocked, and returns the receiver of the signal that unblocks it.
     pub(crate) fn block(&self) -> oneshot::Receiver<Unblock> {
         let (command, told) = oneshot::channel();
         *self.blocked.lock() = Some(command);
         told
     }
 
-    /// Whether a command of it waits.
+    /// Whether the connection has a blocked command.
     pub(crate) fn is_blocked(&self) -> bool {
         self.blocked.lock().as_ref().is_some_and(|command| !command.is_closed())
     }
 
-    /// Whether it is to end.
+    /// Whether the connection has been told to stop.
     pub(crate) fn is_stopped(&self) -> bool {
         self.stop.load(SeqCst)
     }
 
-    /// Whether it closes once all that it has asked for is answered.
+    /// Whether the connection closes once all its requests are answered.
     pub(crate) fn closes(&self) -> bool {
         self.closes.load(SeqCst)
     }
 
-    /// Whether it is a sidecar that goes on at another node with what it gets no reply to.
+    /// Whether this is a stopped connection of a sidecar, which will replay its unanswered requests on another node.
     pub(crate) fn goes_on_elsewhere(&self) -> bool {
         self.is_stopped() && !self.killed.load(SeqCst) && self.sidecar.load(Relaxed)
     }
 
-    /// Whether its client is gone, or it is to end.
+    /// Whether the client has disconnected, or the connection has been told to stop.
     pub(crate) fn is_gone(&self) -> bool {
         self.is_stopped() || self.gone.load(SeqCst)
     }
 
-    /// Address of the client; `?:0` where it is not known.
+    /// Returns the client's address, or `?:0` if it is unknown.
     pub(crate) fn address(&self) -> String {
         written(self.ends.remote)
     }
@@ -299,7 +300,7 @@ impl Client {
         written(self.ends.local)
     }
 
-    /// A letter for each state that it is in.
+    /// Returns the `flags` field of `CLIENT LIST`, with one letter for each state.
     fn flags(&self, choices: Choices) -> String {
         let states = [
             (choices.listens(), 'P'),
@@ -359,7 +360,7 @@ fn written(address: Option<SocketAddr>) -> String {
     address.map_or_else(|| String::from("?:0"), |address| address.to_string())
 }
 
-/// A connection's place among the open ones; given up when dropped.
+/// A connection's entry in the registry of open connections, removed when dropped.
 #[derive(Debug)]
 pub(crate) struct Entry {
     clients: Arc<Clients>,

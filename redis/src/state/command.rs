@@ -1,4 +1,4 @@
-//! A command on its way from the request to the reply.
+//! The state of a command between its request and its reply.
 
 use crate::catalogue::table::{Access, Id, Plan, Spec};
 use crate::commands::store::Scope;
@@ -15,46 +15,46 @@ use std::sync::Arc;
 /// A command that a client has sent.
 #[derive(Debug)]
 pub(crate) struct Command {
-    /// Its place among those of the connection.
+    /// Its sequence number on the connection.
     pub(crate) number: u64,
     pub(crate) spec: &'static Spec,
-    /// Its name first.
+    /// The arguments, starting with the command name.
     pub(crate) arguments: Vec<Bytes>,
-    /// What its request takes, in bytes.
+    /// The memory that its request uses, in bytes.
     pub(crate) bytes: usize,
-    /// What has to be done for it.
+    /// How it is executed.
     pub(crate) plan: Plan,
-    /// What the connection had chosen by then.
+    /// The connection's settings that apply to it.
     pub(crate) scope: Scope,
     /// The user who sent it, if it runs a script or lists keys or channels.
     pub(crate) user: Option<Arc<User>>,
-    /// Of EXEC and WATCH.
+    /// The transaction state, for EXEC and WATCH only.
     pub(crate) transaction: Option<Box<Transaction>>,
-    /// What others on the connection wait for while it is under way.
+    /// The keys on which later commands of the connection wait while it is in flight.
     pub(crate) touched: Touched,
-    /// What came of it; `None`: it has not been carried out.
+    /// Its result, or `None` until it has been executed.
     pub(crate) outcome: Option<Result<Reply, CommandError>>,
 }
 
-/// Keys of one command, by hash: two keys of the same hash only wait for each other needlessly.
+/// The keys that a command touches, as hashes. A hash collision only causes unnecessary waiting.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Touched {
-    /// None that others wait for.
+    /// No key that other commands have to wait for.
     Nothing,
-    /// One key, as most commands.
+    /// One key, as for most commands.
     One(u64),
-    /// A channel. Subscribers that get a message find what was written before it.
+    /// A channel. The message waits for earlier writes, so that subscribers who receive it can see them.
     Channel(u64),
-    /// Several, each once.
+    /// Several keys, without duplicates.
     Many(Vec<u64>),
-    /// Those that a script names. Which others it touches is known only once it has run.
+    /// The keys that a script declares. Any others that it touches are known only after it has run.
     Named(Vec<u64>),
-    /// Whatever there is.
+    /// Potentially all keys.
     All,
 }
 
 impl Touched {
-    /// The keys, or the channel.
+    /// Returns the hashes of the keys, or of the channel.
     pub(crate) fn hashes(&self) -> &[u64] {
         match self {
             Self::One(hash) | Self::Channel(hash) => std::slice::from_ref(hash),
@@ -64,26 +64,27 @@ impl Touched {
     }
 }
 
-/// Keys that a WATCH named, with their databases, and the state that each was in; `None`: it has not been read. Shared with the
-/// WATCH that reads it. After UNWATCH there is a new one, so that a WATCH from before adds nothing to it.
+/// The watched keys with their databases, each with a hash of its state, or `None` until it has been read. The map is shared with
+/// the WATCH command that reads the states. UNWATCH replaces the map, so that an earlier WATCH still in flight cannot add to the
+/// new one.
 pub(crate) type WatchedKeys = Arc<Mutex<BTreeMap<(Database, Bytes), Option<u64>>>>;
 
-/// What EXEC carries out, and WATCH begins.
+/// The queued commands and watched keys of a transaction.
 #[derive(Debug)]
 pub(crate) struct Transaction {
-    /// In their order.
+    /// The queued commands, in order.
     pub(crate) commands: Vec<Command>,
-    /// Keys that have to be what they were.
+    /// Keys that must be unchanged for the transaction to commit.
     pub(crate) watched: WatchedKeys,
 }
 
 impl Transaction {
-    /// Commands that need the store.
+    /// Returns the commands that need the store.
     pub(crate) fn unanswered(&self) -> impl Iterator<Item = &Command> {
         self.commands.iter().filter(|command| command.outcome.is_none())
     }
 
-    /// Whether there are others, which the connection answers.
+    /// Whether any command is answered by the connection instead of the store.
     fn has_answers(&self) -> bool {
         self.commands.iter().any(|command| command.plan == Plan::Answer)
     }
@@ -113,17 +114,18 @@ impl Command {
         }
     }
 
-    /// Whether the connection does not know what its client has chosen before this has ended.
+    /// Whether the command may change the session, whose state is then unknown until the command finishes.
     pub(crate) fn changes_session(&self) -> bool {
         self.transaction.as_deref().is_some_and(Transaction::has_answers)
     }
 
-    /// Its reply, once it has been carried out.
+    /// Takes the reply of an executed command.
     pub(crate) fn take_reply(&mut self) -> Reply {
         self.outcome.take().map_or(Reply::Null, |outcome| outcome.unwrap_or_else(Reply::from))
     }
 
-    /// Its keys as they are stored, unless it has been answered; `None`: it looks at keys that it does not name.
+    /// Returns the command's keys in their stored form, or no keys if it has been answered. Returns `None` if it accesses keys
+    /// that it does not name.
     pub(crate) fn stored_keys(&self) -> Option<Vec<Bytes>> {
         match (&self.outcome, self.spec.access) {
             (Some(_), _) => Some(Vec::new()),
@@ -132,7 +134,7 @@ impl Command {
         }
     }
 
-    /// The hash slot of all its keys, if they have one.
+    /// Returns the hash slot of the command's keys, if they are all in the same slot.
     pub(crate) fn slot(&self) -> Option<u16> {
         let keys = self.stored_keys()?;
         let first = slot(keys.first()?);

@@ -1,20 +1,20 @@
-//! Errors answered, by their first word, as `INFO errorstats` tells them.
+//! Counts error replies by their first word, for `INFO errorstats`.
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-/// Most kinds told apart. Texts of errors begin with one of a few words, so more are never seen.
+/// Maximum number of distinct error prefixes. Errors start with one of a few words, so this limit is not reached in practice.
 const KINDS_MAX: usize = 128;
-/// A longer first word, in bytes, counts as `ERR`, as in Redis: texts of scripts may begin with any.
+/// A first word with more bytes than this counts as `ERR`, as in Redis. Errors from scripts can start with any word.
 const KIND_BYTES_MAX: usize = 30;
 
-/// How many errors of each kind were answered.
+/// The number of error replies with each prefix.
 #[derive(Debug, Default)]
 pub(crate) struct ErrorCounts(Mutex<BTreeMap<String, u64>>);
 
 impl ErrorCounts {
-    /// Counts one by its text.
+    /// Counts an error by the first word of its text.
     pub(crate) fn note(&self, text: &str) {
         let kind = text.split_once(' ').map(|(kind, _)| kind);
         let kind = kind.filter(|kind| kind.len() <= KIND_BYTES_MAX).unwrap_or("ERR");
@@ -26,7 +26,7 @@ impl ErrorCounts {
         }
     }
 
-    /// All of them.
+    /// Returns the total number of errors.
     pub(crate) fn total(&self) -> u64 {
         self.0.lock().values().sum()
     }
@@ -36,7 +36,7 @@ impl ErrorCounts {
         self.0.lock().clear();
     }
 
-    /// One line for each kind.
+    /// Returns one `INFO` line for each prefix.
     pub(crate) fn lines(&self) -> String {
         let mut text = String::new();
         for (kind, count) in &*self.0.lock() {
@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_no_kind_counts_as_err() {
+    fn error_without_a_valid_prefix_counts_as_err() {
         let counts = ErrorCounts::default();
         let (longest, longer) = ("x".repeat(KIND_BYTES_MAX), "x".repeat(KIND_BYTES_MAX + 1));
         for text in ["NOAUTH a", "ERR a", "word", format!("{longest} a").as_str(), format!("{longer} a").as_str()]

@@ -1,6 +1,7 @@
-//! The choice of the home slot, whose leader executes a transaction over several hash slots.
+//! Chooses the home slot, whose leader executes a transaction over several hash slots.
 //!
-//! Any of its slots is correct. Transactions with the same home slot share batches instead of competing for locks, so the busiest one is best.
+//! Any of the transaction's slots would be correct. Transactions with the same home slot share batches instead of competing for
+//! locks, so the busiest slot is the best choice.
 
 use bytes::Bytes;
 use dynamo::token::slot;
@@ -13,7 +14,7 @@ use std::collections::{BTreeMap, HashMap};
 pub(crate) struct HomeSlots(Mutex<(u64, HashMap<u16, u32>)>);
 
 impl HomeSlots {
-    /// Moves a key of the busiest slot to the front. Of equally busy slots it takes the lowest, so that nodes agree.
+    /// Moves a key of the busiest slot to the front. Ties go to the lowest slot, so that nodes make the same choice.
     pub(crate) fn choose(&self, keys: &mut [Bytes], now_ms: u64) {
         let positions: BTreeMap<u16, usize> = keys.iter().enumerate().map(|(at, key)| (slot(key), at)).collect();
         let (second, uses) = &mut *self.0.lock();

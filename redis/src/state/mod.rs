@@ -1,4 +1,4 @@
-//! What the server remembers: of all connections, and of each.
+//! The server's state, both shared and per connection.
 
 pub(crate) mod clients;
 pub(crate) mod command;

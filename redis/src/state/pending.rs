@@ -1,4 +1,4 @@
-//! What a connection has begun with MULTI and WATCH.
+//! A connection's open transaction: the state of MULTI and WATCH.
 
 use super::command::{Command, Transaction, WatchedKeys};
 use crate::catalogue::table::Id;
@@ -7,42 +7,42 @@ use crate::protocol::error::CommandError;
 use crate::protocol::reply::Reply;
 use bytes::Bytes;
 
-/// What a connection has begun with MULTI and WATCH.
+/// A connection's open transaction: its queued commands and watched keys.
 #[derive(Debug, Default)]
 pub(crate) struct Pending {
-    /// Commands since MULTI; `None`: there was none.
+    /// The commands queued since MULTI, or `None` if there was no MULTI.
     queued: Option<Vec<Command>>,
-    /// One of them was refused, so none will be carried out.
+    /// Whether a queued command was rejected, so that EXEC will abort.
     refused: bool,
-    /// Bytes of their requests, and of those that named the keys.
+    /// Size of the queued requests and of the WATCH requests, in bytes.
     bytes: usize,
-    /// Keys that have to be what they were.
+    /// Keys that must be unchanged for the transaction to commit.
     watched: WatchedKeys,
 }
 
 impl Pending {
-    /// Whether a command is to be kept until EXEC.
+    /// Whether a command has to be queued until EXEC.
     pub(crate) fn keeps(&self, id: Id) -> bool {
         let own = matches!(id, Id::Multi | Id::Exec | Id::Discard | Id::Watch | Id::Quit | Id::Reset);
         self.queued.is_some() && !own
     }
 
-    /// Bytes of the requests that are kept.
+    /// Returns the size of the retained requests, in bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Memory that it takes, in bytes. For short commands that is much more than their requests.
+    /// Returns the memory used, in bytes. For short commands, that is much more than the size of their requests.
     pub(crate) fn held_bytes(&self) -> usize {
         self.bytes + self.queued.as_ref().map_or(0, Vec::capacity) * size_of::<Command>()
     }
 
-    /// How many are kept; `None`: there was no MULTI.
+    /// Returns the number of queued commands, or `None` if there was no MULTI.
     pub(crate) fn queued(&self) -> Option<usize> {
         self.queued.as_ref().map(Vec::len)
     }
 
-    /// How many keys are watched.
+    /// Returns the number of watched keys.
     pub(crate) fn watched(&self) -> usize {
         self.watched.lock().len()
     }
@@ -58,7 +58,7 @@ impl Pending {
         Ok(Reply::Status("QUEUED"))
     }
 
-    /// Counts a request of which something is kept.
+    /// Counts a retained request towards the size limit of the transaction.
     fn hold(&mut self, bytes: usize, bytes_max: usize) -> Result<(), CommandError> {
         if self.bytes + bytes > bytes_max {
             self.refuse();
@@ -70,7 +70,7 @@ impl Pending {
         Ok(())
     }
 
-    /// A command was refused: if it was to be a part of a transaction, that is not carried out.
+    /// Records that a command was rejected. If a MULTI is open, its EXEC will abort.
     pub(crate) fn refuse(&mut self) {
         if self.queued.is_some() {
             *self = Self { queued: Some(Vec::new()), refused: true, ..Self::default() };
@@ -92,7 +92,7 @@ impl Pending {
         Ok(Reply::OK)
     }
 
-    /// Notes the keys of a WATCH, which is to find out their states.
+    /// Registers the keys of a WATCH. The command reads their states when it executes.
     pub(crate) fn watch(
         &mut self,
         database: Database,
@@ -109,13 +109,13 @@ impl Pending {
         }
         let mut watched = self.watched.lock();
         for key in keys {
-            // A slice of what was read would keep all of it.
+            // A slice would retain the whole read buffer.
             watched.entry((database, Bytes::copy_from_slice(key))).or_default();
         }
         Ok(Transaction { commands: Vec::new(), watched: self.watched.clone() })
     }
 
-    /// Ends with EXEC.
+    /// Ends the transaction for EXEC, and returns its commands and watched keys.
     pub(crate) fn end(&mut self) -> Result<Transaction, CommandError> {
         if self.queued.is_none() {
             return Err(CommandError::Fixed("ERR EXEC without MULTI"));
@@ -137,7 +137,7 @@ mod tests {
     use crate::state::command::Touched;
 
     #[test]
-    fn a_watched_key_keeps_nothing_else_of_what_was_read() {
+    fn watched_key_does_not_retain_the_read_buffer() {
         let read = Bytes::from(b"a and what came with it".to_vec());
         let mut pending = Pending::default();
         pending.watch(Database::default(), &[read.slice(..1)], 1, 100).unwrap();

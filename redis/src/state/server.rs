@@ -1,4 +1,4 @@
-//! What all connections of a server share.
+//! State that all connections of a server share.
 
 use super::clients::Clients;
 use super::error_counts::ErrorCounts;
@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use tokio::sync::Semaphore;
 
-/// What all connections of a server share.
+/// State that all connections of a server share.
 pub(crate) struct Server {
     /// The store.
     pub(crate) store: Arc<dyn KeyValue>,
@@ -32,21 +32,21 @@ pub(crate) struct Server {
     pub(crate) metrics: Arc<FrontMetrics>,
     /// The last reply to CLUSTER SLOTS.
     pub(crate) slots: SlotsCache,
-    /// Users and their rights.
+    /// Users and their permissions.
     pub(crate) acl: Arc<Acl>,
-    /// Scripts that clients may name.
+    /// Scripts that clients can call by their digest.
     pub(crate) scripts: Scripts,
-    /// What runs those that name no key.
+    /// Runs scripts that declare no keys.
     pub(crate) runner: Runner,
-    /// Commands that took long.
+    /// The slow log.
     pub(crate) slow_log: SlowLog,
-    /// Errors answered, by their first word.
+    /// Counts of error replies, by their first word.
     pub(crate) errors: ErrorCounts,
     /// Subscriptions of the clients of this node.
     pub(crate) broker: Arc<Broker>,
-    /// What all clients hold, those of other interfaces included.
+    /// The memory that all clients hold, including those of other front ends.
     pub(crate) memory: Arc<Memory>,
-    /// Limits how many commands walk along the ring at once, as SCAN does: each reads much.
+    /// Limits the number of concurrent commands that scan the ring, such as SCAN, because each reads a lot of data.
     pub(crate) walks: Semaphore,
     /// Chooses where transactions over several hash slots execute.
     pub(crate) home_slots: HomeSlots,
@@ -57,7 +57,7 @@ pub(crate) struct Server {
 }
 
 impl Server {
-    /// The setting in force, by the flags of this node and its ring.
+    /// Returns the effective setting, which depends on this node's flags and on its ring.
     pub(crate) fn cross_slot_transactions(&self) -> CrossSlotTransactions {
         let is_new = || self.store.ring().is_some_and(|view| view.ring().created_at_level >= Some(LEVEL_ATOMIC));
         match self.store.limits().redis.cross_slot_transactions {
@@ -79,8 +79,8 @@ impl Server {
         self.store.level() >= LEVEL_ATOMIC && !self.refuses_cross_slot()
     }
 
-    /// Ends the connections of users that are gone, disabled, or have another password or other rights. Looked for again and
-    /// again, since a client may have logged in by what was true a moment ago.
+    /// Closes the connections of users that were removed or disabled, or whose password or permissions changed. This runs
+    /// periodically, because a client may have logged in just before a change.
     pub(crate) fn end_revoked(&self) {
         for client in self.clients.stop_revoked(self.acl.revokes()) {
             let user = client.user();
@@ -99,7 +99,7 @@ impl Server {
         for payload in keys {
             let message = Message { channel: Bytes::from_static(FORGET), payload, sharded: false };
             match client.protocol.load(Relaxed) {
-                // It can tell messages from replies, and need not subscribe.
+                // A RESP3 client can distinguish push messages from replies, so it need not subscribe.
                 3 => client.mailbox.put(Delivery { message, pattern: None }),
                 _ => self.broker.deliver_to(&client.mailbox, message),
             }

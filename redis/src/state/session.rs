@@ -1,4 +1,4 @@
-//! What a connection has agreed with its client.
+//! The session state of a connection.
 
 use super::clients::{Choices, Client};
 use super::pending::Pending;
@@ -14,45 +14,45 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-/// What a connection has agreed with its client.
+/// The settings and session state of a connection.
 #[derive(Debug, Default)]
 pub(crate) struct Session {
     /// How replies are encoded.
     pub(crate) protocol: Protocol,
     /// Which replies the client wants.
     pub(crate) silence: Silence,
-    /// How its reads and writes are done.
+    /// The consistency settings for its reads and writes.
     pub(crate) consistency: Consistency,
-    /// Where its keys are.
+    /// The selected database.
     pub(crate) database: Database,
-    /// What it listens to.
+    /// Its pub/sub subscriptions.
     pub(crate) subscriptions: Subscriptions,
-    /// What it keeps copies of.
+    /// Its client-side caching state.
     pub(crate) tracking: Tracking,
-    /// What it has begun with MULTI and WATCH.
+    /// Its open transaction.
     pub(crate) transaction: Pending,
-    /// Where it is, if that is known.
+    /// The client's IP address, if known.
     address: Option<IpAddr>,
-    /// Its user; `None`: it has to log in first.
+    /// Its user, or `None` until it has logged in.
     pub(crate) user: Option<Arc<User>>,
 }
 
-/// Which replies are left out.
+/// Which replies are suppressed by `CLIENT REPLY`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Silence {
-    /// None.
+    /// No replies.
     #[default]
     None,
-    /// That of this command and of the next.
+    /// The replies to this command and the next.
     ThisAndNext,
-    /// That of this command.
+    /// The reply to this command.
     This,
-    /// All.
+    /// All replies.
     All,
 }
 
 impl Session {
-    /// Whether the reply that is due now is left out.
+    /// Returns whether the current reply is suppressed, and advances the state to the next command.
     pub(crate) fn take_silence(&mut self) -> bool {
         let silent = self.silence != Silence::None;
         self.silence = match self.silence {
@@ -63,13 +63,13 @@ impl Session {
         silent
     }
 
-    /// What it has chosen for its commands.
+    /// Returns the settings that apply to the connection's commands.
     pub(crate) fn scope(&self) -> Scope {
         let Self { consistency, database, protocol, .. } = *self;
         Scope { consistency, database, protocol, client: self.address }
     }
 
-    /// What it has chosen and begun, for others to see.
+    /// Returns a summary of the session for `CLIENT LIST`.
     pub(crate) fn choices(&self) -> Choices {
         let wishes = &self.tracking.wishes;
         Choices {
@@ -82,24 +82,25 @@ impl Session {
         }
     }
 
-    /// From now on the connection is this user's.
+    /// Sets the connection's login.
     pub(crate) fn log_in(&mut self, login: Option<Login>, client: &Client) {
         self.address = client.ends.remote.map(|remote| remote.ip());
         self.user = login.as_ref().map(|login| login.user.clone());
         client.log_in(login);
     }
 
-    /// Whether messages may come: with RESP3, what other connections have it forget comes without a subscription.
+    /// Whether the connection can receive messages. With RESP3, redirected invalidations arrive without a subscription.
     pub(crate) fn may_get_messages(&self) -> bool {
         self.protocol == Protocol::Resp3 || !self.subscriptions.is_empty()
     }
 
-    /// Whether it can do nothing but listen: with RESP2 a client cannot tell messages from replies.
+    /// Whether the connection is restricted to subscriber commands, because a RESP2 client cannot distinguish messages from
+    /// replies.
     pub(crate) fn is_listening(&self) -> bool {
         self.protocol == Protocol::Resp2 && !self.subscriptions.is_empty()
     }
 
-    /// From now on replies are encoded so.
+    /// Sets the protocol version for later replies.
     pub(crate) fn speak(&mut self, protocol: Protocol, client: &Client) {
         self.protocol = protocol;
         client.protocol.store(protocol.number(), Relaxed);

@@ -1,4 +1,4 @@
-//! The ring in the terms of Redis Cluster: which members serve which hash slots.
+//! Presents the ring as a Redis Cluster: which members serve which hash slots.
 
 use crate::protocol::reply::{Protocol, Reply};
 use bytes::Bytes;
@@ -8,14 +8,14 @@ use dynamo::token::SLOTS;
 use parking_lot::Mutex;
 use uuid::Uuid;
 
-/// The reply to CLUSTER SLOTS, kept for as long as it is the same: clients ask for it whenever they connect.
+/// Caches the reply to `CLUSTER SLOTS` until it changes, because clients request it on every connect.
 #[derive(Debug, Default)]
 pub(crate) struct SlotsCache {
     kept: Mutex<Option<(u64, Vec<String>, Bytes)>>,
 }
 
 impl SlotsCache {
-    /// The reply by this ring, if these cannot be reached.
+    /// Returns the encoded reply for this ring and these unreachable members.
     pub(crate) fn get(&self, view: &RingView, unreachable: &[String]) -> Bytes {
         let mut kept = self.kept.lock();
         if let Some((epoch, missing, reply)) = &*kept
@@ -30,14 +30,14 @@ impl SlotsCache {
     }
 }
 
-/// A run of hash slots and the members that serve them, the master first.
+/// A range of hash slots and the members that serve it, the master first.
 pub(crate) struct SlotRange {
     pub(crate) first: u32,
     pub(crate) last: u32,
     pub(crate) members: Vec<MemberIndex>,
 }
 
-/// The slots, each run of them with the nodes that serve it: reachable ones, if there is any.
+/// Returns the slot ranges, each with its reachable replicas, or with all its replicas if none is reachable.
 pub(crate) fn ranges(view: &RingView, unreachable: &[String]) -> Vec<SlotRange> {
     let width = u32::from(SLOTS) / view.count().get();
     let reachable =
@@ -71,12 +71,12 @@ fn slots(view: &RingView, unreachable: &[String]) -> Reply {
     Reply::Array(ranges(view, unreachable).into_iter().map(range).collect())
 }
 
-/// Redis names nodes by 40 hexadecimal digits; an incarnation has 32.
+/// Returns a Redis node ID, which has 40 hexadecimal digits, by padding the 32 digits of an incarnation.
 pub(crate) fn node_id(incarnation: Uuid) -> String {
     format!("{}00000000", incarnation.simple())
 }
 
-/// Host, without the brackets of an IPv6 address, and port; port 0 when there is none.
+/// Splits an address into its host, without IPv6 brackets, and its port. The port is 0 if it is missing.
 pub(crate) fn host_and_port(address: &str) -> (&str, u16) {
     let (host, port) = address.rsplit_once(':').unwrap_or((address, ""));
     let host = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);

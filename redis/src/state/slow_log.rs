@@ -1,4 +1,4 @@
-//! SLOWLOG: commands that took long, on this node.
+//! `SLOWLOG`: the slow commands on this node.
 
 use super::clients::Client;
 use crate::catalogue::help;
@@ -12,21 +12,21 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
-/// Commands that take at least so long are noted by default, as in Redis. In microseconds.
+/// The default threshold for logging a command in microseconds, as in Redis.
 const SLOW_AFTER_MICROS: i64 = 10_000;
-/// Entries kept by default, as in Redis.
+/// The default number of entries, as in Redis.
 const ENTRIES: usize = 128;
-/// Most entries that may be kept.
+/// The maximum configurable number of entries.
 const ENTRIES_MAX: i64 = 10_000;
 
-/// Most arguments kept of a command and most bytes of one of them, as in Redis.
+/// Maximum number of logged arguments per command, and of logged bytes per argument, as in Redis.
 const ARGUMENTS_MAX: usize = 32;
 const ARGUMENT_BYTES_MAX: usize = 128;
 
-/// The last slow commands.
+/// The most recent slow commands.
 #[derive(Debug)]
 pub(crate) struct SlowLog {
-    /// Negative: nothing is noted.
+    /// A negative value disables the log.
     slow_after_micros: AtomicI64,
     entries_max: AtomicUsize,
     inner: Mutex<(i64, VecDeque<Entry>)>,
@@ -52,14 +52,14 @@ struct Entry {
     client: String,
 }
 
-/// The command as it is kept: the first of its arguments, the first bytes of each, and nothing that is secret.
+/// Returns a command as it is logged: with its arguments truncated in number and length, and with secrets redacted.
 fn shortened(spec: &Spec, arguments: &[Bytes]) -> Vec<Bytes> {
     if matches!(spec.id, Id::Auth | Id::Hello) {
         let hidden = arguments.iter().skip(1).take(ARGUMENTS_MAX).map(|_| Bytes::from_static(b"(redacted)"));
         return std::iter::once(Bytes::copy_from_slice(&arguments[0])).chain(hidden).collect();
     }
     let part = |argument: &Bytes| match argument.len().checked_sub(ARGUMENT_BYTES_MAX) {
-        // A slice would keep all of the request.
+        // A slice would retain the whole request.
         None | Some(0) => Bytes::copy_from_slice(argument),
         Some(more) => {
             Bytes::from([&argument[..ARGUMENT_BYTES_MAX], format!("... ({more} more bytes)").as_bytes()].concat())
@@ -74,7 +74,7 @@ fn shortened(spec: &Spec, arguments: &[Bytes]) -> Vec<Bytes> {
 }
 
 impl SlowLog {
-    /// Notes a command, if it was slow.
+    /// Logs a command if it was slow.
     pub(crate) fn note(
         &self,
         spec: &Spec,
@@ -96,27 +96,27 @@ impl SlowLog {
         }
     }
 
-    /// What counts as slow, in microseconds.
+    /// Returns the threshold for logging a command, in microseconds.
     pub(crate) fn slow_after_micros(&self) -> i64 {
         self.slow_after_micros.load(Relaxed)
     }
 
-    /// How many are kept.
+    /// Returns the maximum number of entries.
     pub(crate) fn entries_max(&self) -> usize {
         self.entries_max.load(Relaxed)
     }
 
-    /// Sets what counts as slow; below zero: nothing.
+    /// Sets the threshold for logging a command. A negative value disables the log.
     pub(crate) fn set_slow_after_micros(&self, micros: i64) {
         self.slow_after_micros.store(micros, Relaxed);
     }
 
-    /// Whether so many may be kept.
+    /// Whether `entries` is a valid maximum number of entries.
     pub(crate) fn may_keep(entries: i64) -> bool {
         (0..=ENTRIES_MAX).contains(&entries)
     }
 
-    /// Sets how many are kept.
+    /// Sets the maximum number of entries.
     pub(crate) fn keep(&self, entries: usize) {
         self.entries_max.store(entries, Relaxed);
         self.inner.lock().1.truncate(entries);
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn much_is_shortened_and_passwords_are_not_kept() {
+    fn long_commands_are_truncated_and_passwords_are_redacted() {
         assert_eq!(kept("SET a b"), "SET a b");
         assert_eq!(kept("AUTH someone secret"), "AUTH (redacted) (redacted)");
         let (bytes, more) = ("x".repeat(128), "x".repeat(130));

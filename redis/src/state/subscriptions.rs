@@ -1,4 +1,5 @@
-//! What a connection listens to: SUBSCRIBE, PSUBSCRIBE, SSUBSCRIBE and their opposites, and messages as they are delivered.
+//! A connection's subscriptions: SUBSCRIBE, PSUBSCRIBE, SSUBSCRIBE, the commands that unsubscribe, and the format of delivered
+//! messages.
 
 use super::clients::Client;
 use super::server::Server;
@@ -11,32 +12,33 @@ use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering::Relaxed;
 
-/// Memory that a subscription takes besides its name, here and in the broker, in bytes.
+/// Memory overhead of a subscription beyond its name, here and in the broker, in bytes.
 const SUBSCRIPTION_BYTES: usize = 192;
 
-/// What one connection listens to.
+/// The subscriptions of one connection.
 #[derive(Debug, Default)]
 pub(crate) struct Subscriptions {
     channels: BTreeSet<Bytes>,
     patterns: BTreeSet<Bytes>,
     shard_channels: BTreeSet<Bytes>,
     bytes: usize,
-    /// Number of the first command behind the last one that changed them: messages wait for it to be answered.
+    /// The number of the command after the last one that changed the subscriptions. Messages are held back until all earlier
+    /// commands are answered.
     pub(crate) confirmed_from: u64,
 }
 
 impl Subscriptions {
-    /// Whether there is none.
+    /// Whether there are no subscriptions.
     pub(crate) fn is_empty(&self) -> bool {
         self.channels.is_empty() && self.patterns.is_empty() && self.shard_channels.is_empty()
     }
 
-    /// Memory that they take, in bytes.
+    /// Returns the memory used, in bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// How many there are to channels, patterns, and channels of shards.
+    /// Returns the number of subscriptions to channels, patterns and shard channels.
     pub(crate) fn counts(&self) -> [usize; 3] {
         [self.channels.len(), self.patterns.len(), self.shard_channels.len()]
     }
@@ -57,7 +59,7 @@ impl Subscriptions {
         }
     }
 
-    /// Ends all of them.
+    /// Removes all subscriptions.
     pub(crate) fn end(&mut self, broker: &Broker, client: &Client) {
         for subscription in [Subscription::Channel, Subscription::Pattern, Subscription::ShardChannel] {
             for name in std::mem::take(self.of(subscription)) {
@@ -68,24 +70,25 @@ impl Subscriptions {
         self.drop_unwanted(client);
     }
 
-    /// Drops messages that have come by subscriptions which have ended: the client has been told so when it would get them.
+    /// Drops queued messages of removed subscriptions. Otherwise the client would receive them after the confirmation that it has
+    /// unsubscribed.
     fn drop_unwanted(&self, client: &Client) {
         client.mailbox.retain(|Delivery { message, pattern }| match pattern {
             Some(pattern) => self.patterns.contains(pattern),
             None if message.sharded => self.shard_channels.contains(&message.channel),
-            // With RESP3, what is to be forgotten comes without one.
+            // With RESP3, invalidations arrive without a subscription.
             None if message.channel == FORGET && client.protocol.load(Relaxed) == 3 => true,
             None => self.channels.contains(&message.channel),
         });
     }
 }
 
-/// Whether a command begins or ends subscriptions.
+/// Whether a command subscribes or unsubscribes.
 pub(crate) fn changes(id: Id) -> bool {
     kind(id).is_some()
 }
 
-/// What a command changes, whether it begins them, and how its replies begin.
+/// Returns the kind of subscription that a command changes, whether it subscribes, and the first word of its replies.
 fn kind(id: Id) -> Option<(Subscription, bool, &'static str)> {
     Some(match id {
         Id::Subscribe => (Subscription::Channel, true, "subscribe"),
@@ -119,7 +122,7 @@ pub(crate) fn change(
     };
     let names: Vec<Bytes> = match names {
         [] => subscriptions.of(subscription).iter().cloned().collect(),
-        // A slice of what was read would keep all of it.
+        // A slice would retain the whole read buffer.
         names => names.iter().map(|name| Bytes::copy_from_slice(name)).collect(),
     };
     if names.is_empty() {
@@ -144,7 +147,7 @@ pub(crate) fn change(
     Ok(Reply::Several(replies))
 }
 
-/// The key that a keyspace notification is about; `None`: it is another message.
+/// Returns the key that a keyspace notification refers to, or `None` for any other message.
 pub(crate) fn notified_key(message: &Message) -> Option<Bytes> {
     let Message { channel, payload, .. } = message;
     if channel.starts_with(b"__keyevent@") {
@@ -154,7 +157,7 @@ pub(crate) fn notified_key(message: &Message) -> Option<Bytes> {
     Some(channel.slice(b"__keyspace@".len() + behind + 3..))
 }
 
-/// A message as its subscriber gets it.
+/// Converts a delivery to the push message that its subscriber receives.
 pub(crate) fn delivered(delivery: Delivery, protocol: Protocol) -> Reply {
     let Delivery { message: Message { channel, payload, sharded }, pattern } = delivery;
     if channel == FORGET {

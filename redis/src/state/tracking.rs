@@ -3,8 +3,8 @@
 //! No node sees every change of a key. So each key is invalidated [`COPY_LASTS`] after it was read, changed or not, as on a Redis
 //! server with a small tracking table. A key that the client writes itself is invalidated immediately.
 //!
-//! With `BCAST` the node does not know what the client caches, so replicas report all changed keys to it. Nodes of earlier commits do
-//! not: while one is up, the whole cache is invalidated at that interval.
+//! With `BCAST` the node does not know what the client caches, so replicas report all changed keys to it. Nodes that run older
+//! versions do not report them, so while such a node is up, the whole cache is invalidated at that interval.
 
 use crate::broker::{Delivery, Mailbox};
 use crate::catalogue::table::Access;
@@ -17,68 +17,68 @@ use std::task::Context;
 use std::time::Duration;
 use tokio::time::{Sleep, sleep};
 
-/// How long a client may keep a copy.
+/// How long a client may cache a key before it is invalidated.
 const COPY_LASTS: Duration = Duration::from_secs(1);
-/// Most keys in a message about those that others have changed.
+/// Maximum number of keys in one invalidation message for changes by other clients.
 const KEYS_TOLD_MAX: usize = 1000;
-/// With so many keys the client gets the message at once.
+/// When this many keys are tracked, they are invalidated immediately.
 const KEYS_MAX: usize = 10_000;
 /// A connection with no command in flight retains capacity for at most this many keys.
 const RETAINED_KEYS_MAX: usize = 64;
 
-/// Which keys a client keeps.
+/// The tracking mode: which keys a client caches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kept {
-    /// All that it reads.
+    /// Every key that it reads (the default).
     All,
-    /// Those that it reads behind `CLIENT CACHING YES`.
+    /// Keys that it reads after `CLIENT CACHING YES` (`OPTIN`).
     Chosen,
-    /// All that it reads, but for those behind `CLIENT CACHING NO`.
+    /// Every key that it reads, except after `CLIENT CACHING NO` (`OPTOUT`).
     NotExcepted,
-    /// Any, wherever it has read them.
+    /// Any key, regardless of where it was read (`BCAST`).
     Anything,
 }
 
-/// What a client has asked for with CLIENT TRACKING ON.
+/// The options of `CLIENT TRACKING ON`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Wishes {
-    /// `None`: the client keeps nothing.
+    /// The tracking mode, or `None` if tracking is off.
     pub(crate) kept: Option<Kept>,
-    /// It knows what it writes itself.
+    /// `NOLOOP`: the client's own writes cause no immediate invalidation.
     pub(crate) no_loop: bool,
-    /// Those that it keeps begin with one of these; all, if there is none.
+    /// Prefixes of the keys that are tracked in broadcast mode. If empty, all keys are tracked.
     pub(crate) prefixes: Vec<Bytes>,
-    /// The connection of this id is told.
+    /// The ID of the connection that invalidations are redirected to.
     pub(crate) redirect: Option<u64>,
 }
 
-/// What a client is to forget.
+/// An invalidation: the keys that a client must drop from its cache.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Forgotten {
     Keys(Vec<Bytes>),
     Everything,
 }
 
-/// What one connection has asked for, and what it has read since.
+/// A connection's tracking options, and the keys that it has read.
 #[derive(Debug, Default)]
 pub(crate) struct Tracking {
     pub(crate) wishes: Wishes,
-    /// Whom it is to tell is gone.
+    /// Whether the connection that invalidations are redirected to has closed.
     pub(crate) is_broken: bool,
-    /// What CLIENT CACHING said of the next command.
+    /// The choice of `CLIENT CACHING` for the next command.
     pub(crate) next: Option<bool>,
     /// Keys of the commands in flight, in order, each with the number of its command.
     in_flight: VecDeque<(u64, Access, Bytes)>,
     /// Keys whose values the client has been sent, and caches.
     read: HashSet<Bytes>,
-    /// Runs while it keeps some.
+    /// Fires when the cached keys are due for invalidation.
     timer: Option<Pin<Box<Sleep>>>,
-    /// Keys that have changed, if it keeps any.
+    /// The queue of changed keys, in broadcast mode.
     pub(crate) changed: Option<Arc<Mailbox>>,
 }
 
 impl Tracking {
-    /// Whether the client keeps what the command that begins now reads, and this connection has to remember that.
+    /// Whether the keys that the next command reads have to be tracked. This consumes the choice of `CLIENT CACHING`.
     pub(crate) fn keeps_next(&mut self) -> bool {
         let next = self.next.take();
         match self.wishes.kept {
@@ -89,7 +89,7 @@ impl Tracking {
         }
     }
 
-    /// Records that the command of this number writes a key, or reads one that the client caches.
+    /// Records that the command with this number writes a key, or reads one that the client caches.
     pub(crate) fn note(&mut self, number: u64, access: Access, key: &Bytes) {
         if access == Access::Read || !self.wishes.no_loop {
             // A slice would retain the whole read buffer.
@@ -121,8 +121,8 @@ impl Tracking {
         self.changed.as_ref().and_then(|changed| heard(changed, cx))
     }
 
-    /// Applies the commands before `first`, which are answered, and returns the cached keys that they wrote. A command in flight, which
-    /// may block for good, delays no invalidation.
+    /// Applies the commands before `first`, which are answered, and returns the cached keys that they wrote. A command in flight,
+    /// which may block indefinitely, does not delay any invalidation.
     fn finish_commands(&mut self, first: u64) -> Vec<Bytes> {
         let (Wishes { kept, prefixes, .. }, mut written) = (&self.wishes, Vec::new());
         while let Some((_, access, key)) = self.in_flight.pop_front_if(|(number, ..)| *number < first) {
@@ -145,7 +145,7 @@ impl Tracking {
     }
 }
 
-/// Takes the names of keys that have changed, some at a time.
+/// Takes the next batch of changed keys from the mailbox.
 fn heard(changed: &Mailbox, cx: &Context<'_>) -> Option<Forgotten> {
     changed.register(cx.waker());
     let mut keys = Vec::new();
@@ -161,7 +161,7 @@ fn heard(changed: &Mailbox, cx: &Context<'_>) -> Option<Forgotten> {
 }
 
 impl Forgotten {
-    /// As clients read it.
+    /// Converts the invalidation to the payload of its push message.
     pub(crate) fn into_reply(self) -> Reply {
         match self {
             Self::Keys(keys) => Reply::Array(keys.into_iter().map(Reply::Bulk).collect()),

@@ -1,10 +1,12 @@
-//! Commands that wait until there is something to take: BLPOP, BRPOP, BLMOVE, BZPOPMIN and the like.
+//! Blocking commands: BLPOP, BRPOP, BLMOVE, BZPOPMIN and the like.
 //!
-//! Who waits stands in line, with clients of all nodes, and is called when it is its turn. It looks for itself now and then, too, since a
-//! call can be lost; and ever less often, but again and again, while nodes serve that keep no lines.
+//! A blocked client joins a wait queue that it shares with the clients of all nodes, and is woken when its turn comes. It also
+//! polls occasionally, because a wakeup can be lost. While the cluster has nodes without wait queues, it relies on polling with
+//! backoff.
 //!
-//! What is taken for a client that has left is lost, so its end is looked for right before. Nothing else of its connection is
-//! under way while a command waits: what it has sent behind it begins afterwards, or never if it leaves.
+//! An element that is popped for a disconnected client is lost, so the connection is checked right before each pop. No other
+//! command of the connection is in flight while one blocks. Commands pipelined after it start when it finishes, or never if the
+//! client disconnects.
 
 use super::run_without_blocking;
 use crate::catalogue::table::{Id, Spec};
@@ -29,16 +31,16 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-/// First pause between two looks, and the longest.
+/// Initial and maximum interval between polls without a wait queue.
 const PAUSE_MIN: Duration = Duration::from_millis(5);
 const PAUSE_MAX: Duration = Duration::from_millis(100);
-/// Pause between two looks in line. Shorter than a place in line lasts.
+/// Interval between polls while in a wait queue. It is shorter than the lifetime of a queue entry.
 const IN_LINE: Duration = Duration::from_secs(2);
-/// A client that has waited for a while is looked for something at the nearest replica, and each time after so many looks at as many as a
-/// read asks: that one may have missed a write.
+/// A client that has been blocked for a while polls only the nearest replica. That replica may have missed a write, so after this
+/// many polls it does one quorum read.
 const LOOKS_NEARBY: u32 = 9;
 
-/// Carries out a command as soon as it finds something, or answers that it found nothing when its time is over.
+/// Executes a blocking command as soon as data is available, or returns a null reply when it times out.
 pub(super) async fn wait(server: &Server, client: &Client, command: &mut Command) -> Result<Reply, CommandError> {
     let Command { spec, arguments, scope, .. } = &*command;
     let (spec, scope) = (*spec, *scope);
@@ -50,7 +52,7 @@ pub(super) async fn wait(server: &Server, client: &Client, command: &mut Command
         _ => &arguments[arguments.len() - 1],
     })?;
     check_options(spec, arguments)?;
-    // What is moved comes from the first key; what the other holds is no reason to begin.
+    // A move pops only from its source key, so data in the destination must not trigger an attempt.
     let keys_max = if matches!(spec.id, Id::Blmove | Id::Brpoplpush) { 1 } else { usize::MAX };
     let keys: Vec<Bytes> = spec.keys_of(arguments).take(keys_max).cloned().collect();
     let awaited = keys.iter().map(|key| Awaited { key: scope.database.stored(key), what: Bytes::new() });
@@ -76,7 +78,8 @@ pub(super) async fn wait(server: &Server, client: &Client, command: &mut Command
                 command.arguments = all;
             }
             if let Some(reply) = taken(reply)? {
-                // While it waits, a key may come to hold something else. Or what it waits for does not fit where it is moved to.
+                // Keep waiting if a key changed to another type while the client was blocked. The error stands if a key has the
+                // awaited type, because then the destination of the move has the wrong type.
                 let is_of_another_kind = matches!(&reply, Reply::Error(text) if text.starts_with("WRONGTYPE"));
                 if !(is_of_another_kind && schedule.has_waited())
                     || first_holding(&store, &keys, Some(awaited_kind(spec))).await?.is_some()
@@ -91,7 +94,7 @@ pub(super) async fn wait(server: &Server, client: &Client, command: &mut Command
     }
 }
 
-/// The first of some keys that holds a value, of this kind if there is one.
+/// Returns the first key that has a value. If `kind` is given, the value must be of that type.
 async fn first_holding<'k>(
     store: &Store<'_>,
     keys: &'k [Bytes],
@@ -106,7 +109,7 @@ async fn first_holding<'k>(
     Ok(None)
 }
 
-/// The arguments of a blocking pop that names `count` keys, with one key in their place.
+/// Returns the arguments of a blocking pop, with its `count` keys replaced by the single `key`.
 fn with_only_key(spec: &Spec, arguments: &[Bytes], count: usize, key: &Bytes) -> Vec<Bytes> {
     match spec.id {
         Id::Blmpop | Id::Bzmpop => {
@@ -126,7 +129,7 @@ fn awaited_kind(spec: &Spec) -> Kind {
     if matches!(spec.id, Id::Bzpopmin | Id::Bzpopmax | Id::Bzmpop) { Kind::SortedSet } else { Kind::List }
 }
 
-/// What a command has found; `None`: nothing. Others may have been quicker again and again, so that it has taken nothing.
+/// Returns the reply of an attempt, or `None` if it got nothing. That includes repeatedly losing the race to other clients.
 fn taken(reply: Result<Reply, CommandError>) -> Result<Option<Reply>, CommandError> {
     match reply {
         Err(CommandError::Contended | CommandError::MissingPages) => Ok(None),
@@ -134,7 +137,7 @@ fn taken(reply: Result<Reply, CommandError>) -> Result<Option<Reply>, CommandErr
     }
 }
 
-/// Says at once what is wrong with a command that would wait first and fail then.
+/// Validates the options up front, so that an invalid command does not block first and fail afterwards.
 fn check_options(spec: &Spec, arguments: &[Bytes]) -> Result<(), CommandError> {
     match spec.id {
         Id::Blmpop => Take::parse(&arguments[2..], End::parse).map(drop),
@@ -144,7 +147,7 @@ fn check_options(spec: &Spec, arguments: &[Bytes]) -> Result<(), CommandError> {
     }
 }
 
-/// `XREAD` and `XREADGROUP`, which looks once if it is not asked to wait.
+/// Executes `XREAD` and `XREADGROUP`. Without `BLOCK`, it makes a single attempt.
 async fn wait_for_entries(server: &Server, client: &Client, command: &mut Command) -> Result<Reply, CommandError> {
     let (in_group, scope) = (command.spec.id == Id::Xreadgroup, command.scope);
     let timeout = streams::wanted(&command.arguments, in_group)?.timeout;
@@ -191,8 +194,8 @@ async fn wait_for_entries(server: &Server, client: &Client, command: &mut Comman
     }
 }
 
-/// Room for what a read may bring while it is under way; `None`: others hold it. None is kept while there is nothing to read, since
-/// any number of clients may wait.
+/// Reserves memory for the reply of one read. Returns `None` if other clients hold too much. No memory is reserved between reads,
+/// because any number of clients may be blocked.
 fn room(server: &Server) -> Option<Held> {
     let expected = server.memory.expected_bytes() * REPLY_COPIES;
     Held::alone(&server.memory, expected)
@@ -200,13 +203,13 @@ fn room(server: &Server) -> Option<Held> {
 
 async fn has_new(store: &Store<'_>, arguments: &[Bytes], has_waited: bool) -> Result<bool, CommandError> {
     match stream_groups::has_new(store, arguments, has_waited).await {
-        // Something has been added just now.
+        // The stream has just been changed.
         Err(CommandError::MissingPages) => Ok(true),
         has_new => has_new,
     }
 }
 
-/// A client's place in the lines for what it waits for; given up when dropped.
+/// A client's membership in the wait queues of its keys. Dropping it leaves the queues.
 struct Line<'a> {
     store: &'a dyn KeyValue,
     awaited: Vec<Awaited>,
@@ -220,7 +223,7 @@ impl<'a> Line<'a> {
         Self { store: &*server.store, awaited, place, has_entered: false }
     }
 
-    /// What ends when the client is called.
+    /// Joins the wait queues. Returns a future that completes when the client is woken, or `None` if there are no queues.
     fn enter(&mut self) -> Option<BoxFuture<'static, ()>> {
         self.has_entered = true;
         self.store.join_wait_queues(&self.awaited, self.place)
@@ -235,17 +238,17 @@ impl Drop for Line<'_> {
     }
 }
 
-/// When to look again.
+/// Decides when a blocked command polls again.
 struct PollSchedule<'a> {
     began: Instant,
-    /// Zero: for ever.
+    /// Zero means no timeout.
     timeout: Duration,
     pause: Duration,
     looks: u32,
     line: Line<'a>,
-    /// Whether it is the client's turn to take something.
+    /// Whether a wait queue has woken the client, so that it is its turn to pop.
     is_called: bool,
-    /// Tells when CLIENT UNBLOCK ends it.
+    /// Receives the signal from `CLIENT UNBLOCK`.
     unblocked: Option<oneshot::Receiver<Unblock>>,
 }
 
@@ -255,7 +258,7 @@ impl<'a> PollSchedule<'a> {
         Self { began, timeout, pause, looks: 0, line, is_called: false, unblocked: None }
     }
 
-    /// How the next look is done. Whatever it finds is taken by a transaction.
+    /// Returns the scope for the next poll. The poll may read a single replica, because the pop itself is a transaction.
     fn scope_of_look(&mut self, mut scope: Scope) -> Scope {
         self.looks += 1;
         if !self.is_called && self.pause == PAUSE_MAX && !self.looks.is_multiple_of(LOOKS_NEARBY + 1) {
@@ -264,24 +267,24 @@ impl<'a> PollSchedule<'a> {
         scope
     }
 
-    /// Whether it found nothing at the first look.
+    /// Whether the command has blocked, because its first poll found nothing.
     fn has_waited(&self) -> bool {
         self.unblocked.is_some()
     }
 
-    /// The client's place in line, if it is its turn.
+    /// Returns the client's position in the wait queue, if it has been woken.
     fn turn(&self) -> Option<PlaceInLine> {
         self.is_called.then_some(self.line.place)
     }
 
-    /// Whether there is a client to take something for. What is found at the first look is taken in any case, as in Redis: a
-    /// client that closes its half only may still read.
+    /// Whether the client is still there to receive a popped element. Data found by the first poll is always popped, as in Redis,
+    /// because a client that has only half-closed its connection can still read.
     fn may_take(&self, client: &Client) -> bool {
         !self.has_waited() || !client.is_gone()
     }
 
-    /// What a command answers that has waited for nothing. One that would wait for ever has no answer at a node that stops: the client asks
-    /// the next one. A sidecar does so, too, while there is time left.
+    /// Returns the result of a command that stops waiting without data. At shutdown, a command without a timeout gets no reply,
+    /// so that the client retries on another node. That also applies to a sidecar's command that has time left.
     fn over(&self, client: &Client) -> Result<Reply, CommandError> {
         let has_time = self.began.elapsed() < self.timeout && client.goes_on_elsewhere();
         match has_time || (self.timeout.is_zero() && client.is_stopped()) {
@@ -290,9 +293,9 @@ impl<'a> PollSchedule<'a> {
         }
     }
 
-    /// Returns when it is time for the next look. `false`: there is none, since time is over or the client is gone.
+    /// Waits until the next poll is due. Returns `false` if the command has timed out or the client is gone.
     async fn again(&mut self, client: &Client) -> Result<bool, CommandError> {
-        // First of all, so that no end of the client is missed.
+        // Register before checking the client, so that a disconnect cannot be missed.
         let unblocked = self.unblocked.get_or_insert_with(|| client.block());
         let left = self.timeout.saturating_sub(self.began.elapsed());
         if (left.is_zero() && !self.timeout.is_zero()) || client.is_gone() {

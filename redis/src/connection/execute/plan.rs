@@ -1,11 +1,11 @@
-//! What has to be done for a command.
+//! Chooses how a command is executed.
 
 use crate::catalogue::table::{Id, Plan, Spec};
 use crate::commands::{annulus, slot_keys, streams};
 use crate::local_commands::config;
 use bytes::Bytes;
 
-/// What has to be done for a command with these arguments, whose number has been checked.
+/// Returns the execution plan for a command with these arguments. The arity must have been checked.
 pub(in crate::connection) fn plan(spec: &Spec, arguments: &[Bytes]) -> Plan {
     let blocks = |in_group| streams::wanted(arguments, in_group).is_ok_and(|wanted| wanted.timeout.is_some());
     match spec.id {
@@ -23,7 +23,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_has_to_be_done() {
+    fn plan_depends_on_command_and_arguments() {
         for (line, expected) in [
             ("PING", Plan::Answer),
             ("MULTI", Plan::Answer),
@@ -40,7 +40,7 @@ mod tests {
             ("EVAL_RO x 1 a", Plan::Program),
             ("BLPOP a 0", Plan::Wait),
             ("LPOP a", Plan::Program),
-            // What the arguments decide.
+            // Commands whose plan depends on their arguments.
             ("ANNULUS RING", Plan::Answer),
             ("ANNULUS GET a", Plan::PerKey),
             ("ANNULUS WHERE a", Plan::Answer),

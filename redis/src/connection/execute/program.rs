@@ -27,16 +27,16 @@ use std::slice::from_mut;
 use std::sync::Arc;
 use tokio::time::{Instant, sleep};
 
-/// Larger programs are counted, in bytes.
+/// Programs larger than this count towards client memory, in bytes.
 const UNCOUNTED_BYTES_MAX: usize = 16 << 10;
 const TOO_FEW: CommandError =
     CommandError::Fixed("ERR the transaction has taken place, but its replies are too few");
 
-/// Carries out one command, or several that a client has sent one after the other about one key, in one step.
+/// Executes one command, or several pipelined commands on the same key, as one transaction.
 pub(super) async fn run_in_one_transaction(server: &Server, commands: &mut [Command]) {
     match in_one_step(server, commands, Vec::new()).await {
         Ok(_) => {}
-        // Together they were too much for one step, and none has taken place.
+        // Together they exceeded the limits of a transaction and none was applied, so execute them one by one.
         Err(CommandError::Text(_) | CommandError::Request(RequestError::Invalid(_))) if commands.len() > 1 => {
             for command in commands {
                 command.outcome = None;
@@ -51,7 +51,8 @@ pub(super) fn fail(commands: &mut [Command], error: &CommandError) {
     commands.iter_mut().for_each(|command| command.outcome = Some(Err(error.clone())));
 }
 
-/// Executes the unanswered commands as one program. `false`: a watched key has changed, and none was executed.
+/// Executes the unanswered commands as one program. Returns `false` if a watched key has changed, in which case none was
+/// executed.
 pub(super) async fn in_one_step(
     server: &Server,
     commands: &mut [Command],
@@ -60,7 +61,7 @@ pub(super) async fn in_one_step(
     run_commands(server, commands, Program { watched, ..Program::default() }).await
 }
 
-/// Like [`in_one_step`], with the watched keys and the limits of a program that has no commands yet.
+/// Like [`in_one_step`], but takes the watched keys and the limits from `program`, which has no commands yet.
 pub(super) async fn run_commands(
     server: &Server,
     commands: &mut [Command],
@@ -68,7 +69,7 @@ pub(super) async fn run_commands(
 ) -> Result<bool, CommandError> {
     let watched = &program.watched;
     let loads = |command: &Command| matches!(command.spec.id, Id::Script | Id::Function);
-    // What these load is there before the step.
+    // Scripts and functions are loaded before the transaction runs, so check the watched keys first.
     if !watched.is_empty() && commands.iter().any(loads) && !are_unchanged(server, watched).await? {
         return Ok(false);
     }
@@ -78,7 +79,7 @@ pub(super) async fn run_commands(
     }
     let is_atomic = server.is_atomic_across_slots();
     match commands {
-        // The wait queue of a blocked client is at the leader of its source.
+        // The wait queue of a blocked client is at the leader of its source key's slot.
         [waiting @ Command { plan: Plan::Wait, .. }] if watched.is_empty() => {
             keys = waiting.stored_keys().unwrap_or_default();
         }
@@ -92,13 +93,14 @@ pub(super) async fn run_commands(
     let script = commands.iter().find(|command| command.spec.group == "scripting");
     program.user = script.map(user_of).unwrap_or_default();
     let user = script.and_then(|script| script.user.clone());
-    // Messages are sent once the step has taken place, and only then it is known how many get them. Those of scripts are sent in
-    // one order with the others, which answer 1 as in a script.
+    // Messages are published after the commit, and only then is the number of receivers known. If there is a script, all messages
+    // go through the program to preserve their order, and PUBLISH replies 1, as it does in a script.
     let has_script = script.is_some();
     let sends = |command: &Command| !has_script && matches!(command.spec.id, Id::Publish | Id::Spublish);
     for command in commands.iter_mut().filter(|command| command.outcome.is_none()) {
         if loads(command) || matches!(command.spec.id, Id::Pubsub | Id::Cluster | Id::Config) {
-            // It is about no key of the step, and a script that it loads can be named by the next command.
+            // These commands touch no key of the transaction. They run now, so that the next command can use a script that they
+            // load.
             command.outcome = Some(per_key(server, command).await);
             continue;
         }
@@ -110,7 +112,8 @@ pub(super) async fn run_commands(
                 let database = command.scope.database.number().into();
                 program.commands.push(messages::Command { arguments, database });
             }
-            // There is no such script, or older nodes do not know the command. The others are carried out, as in Redis.
+            // The script does not exist, or older nodes do not support the command. The other commands still execute, as in
+            // Redis.
             Err(error @ (CommandError::Fixed(_) | CommandError::Unsupported { .. })) => {
                 command.outcome = Some(Err(error))
             }
@@ -136,7 +139,8 @@ pub(super) async fn run_commands(
     Ok(true)
 }
 
-/// Keys of commands and those that are watched, as they are stored; `None`: a command looks at keys that it does not name.
+/// Returns the stored form of the commands' keys and of the watched keys, or `None` if a command accesses keys that it does not
+/// name.
 pub(super) fn stored_keys(commands: &[Command], watched: &[Watched]) -> Option<Vec<Bytes>> {
     let mut keys: Vec<Bytes> = watched.iter().map(|watched| watched.key.clone()).collect();
     for command in commands {
@@ -151,13 +155,13 @@ pub(super) fn are_of_one_slot(keys: &[Bytes]) -> bool {
     keys.iter().all(|key| slot(key) == slot(&keys[0]))
 }
 
-/// The arguments of a command as every node of the ring understands them.
+/// Returns the arguments of a command in a form that every node of the ring can execute.
 async fn expand_for_peers(server: &Server, command: &Command) -> Result<Vec<Bytes>, CommandError> {
     dispatch::check_level(&*server.store, command.spec)?;
     scripts::resolved(&server.scripts, &*server.store, command.spec, command.arguments.clone()).await
 }
 
-/// What the user of a connection may do, as a line of a file of users; empty: everything.
+/// Returns the permissions of the script's caller as a line of an ACL file. An empty string means unrestricted.
 fn user_of(script: &Command) -> String {
     match &script.user {
         Some(user) if user.may_everything() => String::new(),
@@ -166,7 +170,7 @@ fn user_of(script: &Command) -> String {
     }
 }
 
-/// Reserves memory for an encoded program. It waits like a read does, since other programs release theirs soon.
+/// Reserves memory for an encoded program. Like a read, it waits for memory, because other programs release theirs soon.
 async fn hold_program(server: &Server, bytes: usize) -> Result<Held, RequestError> {
     let deadline = Instant::now() + server.store.limits().request_timeout / WAIT_DIVISOR;
     loop {
@@ -180,7 +184,7 @@ async fn hold_program(server: &Server, bytes: usize) -> Result<Held, RequestErro
     }
 }
 
-/// Runs a program over these keys, and over others that it asks for, by name or by pattern.
+/// Runs a program on these keys, and on any others that it requests by name or by pattern.
 async fn run_program(
     server: &Server,
     mut program: Program,
@@ -197,7 +201,7 @@ async fn run_program(
         let _held = if bytes > UNCOUNTED_BYTES_MAX { Some(hold_program(server, bytes).await?) } else { None };
         let encoded = Bytes::from(program.encode_to_vec());
         let answer = if keys.is_empty() {
-            // It may do without; only the script itself knows which it needs.
+            // The program may need no keys at all. Only running the script reveals which ones it needs.
             let now_ms = server.store.now_ms();
             let (timestamp, level) = (Hlc::from_wall(now_ms), server.store.level());
             let by = By { actor: placeholder_actor(), timestamp, now_ms, level };
@@ -206,7 +210,7 @@ async fn run_program(
             match server.runner.run(&encoded, &snapshot) {
                 Ran::Done { reply, .. } => Answer::read(reply)?,
                 Ran::NeedsKeys(more) => {
-                    // The others are a guess.
+                    // Only the first key is certain to be needed. The others are a guess.
                     keys.extend(more.into_iter().take(1));
                     continue;
                 }
@@ -233,7 +237,7 @@ async fn run_program(
     Err(CommandError::Contended)
 }
 
-/// Finds the keys that a script asks for by a pattern. The listing is not part of the transaction.
+/// Lists the keys that match a script's pattern. The listing is not part of the transaction.
 async fn list(server: &Server, listing: Listing, user: Option<&User>) -> Result<Listing, CommandError> {
     if server.refuses_cross_slot() {
         return Err(CommandError::CrossSlot);
@@ -250,7 +254,7 @@ async fn list(server: &Server, listing: Listing, user: Option<&User>) -> Result<
     Ok(Listing { keys, next, ..listing })
 }
 
-/// Whether watched keys are what they were.
+/// Whether all watched keys are unchanged.
 pub(super) async fn are_unchanged(server: &Server, watched: &[Watched]) -> Result<bool, CommandError> {
     for Watched { key, state, .. } in watched {
         let object = read_strictly(&*server.store, key).await?;

@@ -1,7 +1,7 @@
 //! `WATCH` and `EXEC`.
 //!
-//! An `EXEC` is one transaction if its keys are in one hash slot. Over several slots that depends on [`CrossSlotTransactions`]. Otherwise it
-//! executes slot by slot: consecutive commands on one slot are one transaction.
+//! An `EXEC` is one transaction if its keys are in one hash slot. With several slots, that depends on [`CrossSlotTransactions`].
+//! An `EXEC` that is not atomic executes slot by slot: consecutive commands on the same slot form one transaction.
 
 use super::program::{are_of_one_slot, are_unchanged, fail, in_one_step, run_commands, stored_keys};
 use super::run_without_blocking;
@@ -22,9 +22,11 @@ use dynamo::token::slot;
 use std::collections::HashSet;
 use std::sync::atomic::Ordering::Relaxed;
 
-/// An `EXEC` without `WATCH` that has more keys executes slot by slot: it might not commit within the request timeout.
+/// An `EXEC` without `WATCH` that has more keys than this executes slot by slot, because it might not commit within the request
+/// timeout.
 const ATOMIC_KEYS_MAX: usize = 5000;
-/// With more keys, commands or bytes than these, it also does so if it runs out of time or memory. A smaller one fails instead.
+/// An `EXEC` with more keys, commands or bytes than these falls back to executing slot by slot if it runs out of time or memory.
+/// A smaller one fails instead.
 const BULK_COUNT: usize = 64;
 const BULK_BYTES: usize = 1 << 20;
 
@@ -83,8 +85,8 @@ pub(super) async fn exec(server: &Server, command: &mut Command) -> Result<Reply
     })
 }
 
-/// Executes commands as one transaction. `false`: they exceed its limits, and nothing was written. Client libraries wrap pipelines of any size
-/// in `MULTI`.
+/// Executes commands as one transaction. Returns `false` if they exceed its limits, in which case nothing was written. This is
+/// not an error, because client libraries wrap pipelines of any size in `MULTI`.
 async fn try_atomically(server: &Server, commands: &mut [Command], keys: usize) -> Result<bool, CommandError> {
     let bytes: usize = commands.iter().flat_map(|command| &command.arguments).map(Bytes::len).sum();
     if keys > ATOMIC_KEYS_MAX || bytes > WRITTEN_BYTES_MAX {
@@ -92,7 +94,7 @@ async fn try_atomically(server: &Server, commands: &mut [Command], keys: usize) 
     }
     let is_bulk = keys.max(commands.len()) > BULK_COUNT || bytes > BULK_BYTES;
     match run_commands(server, commands, Program { is_time_limited: is_bulk, ..Program::default() }).await {
-        // A pause of a node can cause these, and must not split a small transaction.
+        // A stalled node can cause a timeout or an overload, and that must not split a small transaction.
         Err(CommandError::Text(why)) if why == script::STOPPED && !is_bulk => Err(CommandError::Text(why)),
         Err(CommandError::Request(RequestError::Overloaded(_))) if is_bulk => Ok(false),
         Err(
@@ -108,9 +110,10 @@ fn names_only_some_keys(spec: &Spec) -> bool {
     spec.group == "scripting" || matches!(spec.id, Id::Sort | Id::SortRo)
 }
 
-/// Executes commands without a transaction around all of them. `false`: a watched key has changed, and nothing was written.
+/// Executes commands without a transaction around all of them. Returns `false` if a watched key has changed, in which case
+/// nothing was written.
 ///
-/// The slots of watched keys go first, each checking its keys in the transaction that writes it.
+/// Slots with watched keys go first. Each checks its watched keys in the transaction that writes to the slot.
 async fn slot_by_slot(
     server: &Server,
     commands: &mut [Command],
@@ -119,7 +122,7 @@ async fn slot_by_slot(
     if !are_unchanged(server, &watched).await? {
         return Ok(false);
     }
-    // Commands on different slots commute. None is moved past one that may touch any slot.
+    // Commands on different slots commute, but none may be reordered past a command that can touch any slot.
     let has_one_slot = |command: &&Command| command.slot().is_some() && !names_only_some_keys(command.spec);
     let movable = commands.iter().take_while(|command| command.outcome.is_some() || has_one_slot(command)).count();
     let watched_slots: HashSet<u16> = watched.iter().map(|watched| slot(&watched.key)).collect();
@@ -130,8 +133,8 @@ async fn slot_by_slot(
     executed
 }
 
-/// Executes consecutive commands on one slot together. Watched keys are checked in the groups that begin within the first `checked` commands,
-/// or at the very first: later ones may find the transaction's own writes.
+/// Executes each run of consecutive commands on one slot as a group. Watched keys are checked only in groups that start within
+/// the first `checked` commands, or before anything is written, because later groups could see the transaction's own writes.
 async fn execute_groups(
     server: &Server,
     commands: &mut [Command],
