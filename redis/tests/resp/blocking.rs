@@ -1,4 +1,4 @@
-//! Commands that wait until there is something to take.
+//! Blocking commands.
 
 use crate::memory::{Memory, connect, exchange, patient, serve};
 use annulus_redis::config::Limits;
@@ -9,7 +9,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 #[tokio::test]
-async fn nothing_is_tried_while_only_the_destination_holds_something() {
+async fn blocking_move_runs_no_transaction_while_its_source_is_empty() {
     let (served, mut connection) = connect(Limits::default()).await;
     exchange(&mut connection, b"RPUSH there 1\r\n", ":1\r\n").await;
     let before = served.store.transactions.load(SeqCst);
@@ -21,7 +21,7 @@ async fn nothing_is_tried_while_only_the_destination_holds_something() {
 
 /// As in Redis 7.2.
 #[tokio::test]
-async fn a_consumer_that_finds_nothing_is_made_by_one_write() {
+async fn xreadgroup_without_entries_creates_its_consumer_with_one_write() {
     let (served, mut connection) = connect(Limits::default()).await;
     exchange(&mut connection, b"XGROUP CREATE s g 0 MKSTREAM\r\n", "+OK\r\n").await;
     let before = served.store.transactions.load(SeqCst);
@@ -33,10 +33,10 @@ async fn a_consumer_that_finds_nothing_is_made_by_one_write() {
     exchange(&mut connection, both, ":0\r\n:0\r\n").await;
 }
 
-/// What is moved to another hash slot may have been changed by others each time.
+/// A move to another hash slot can lose the race to other clients on every attempt.
 #[tokio::test]
-async fn a_command_that_loses_a_race_goes_on_waiting() {
-    // Only where nodes of earlier releases may serve, there is one.
+async fn blocking_command_keeps_waiting_after_losing_a_race() {
+    // The race exists only at data levels that allow nodes of earlier releases.
     for (level, command, reply) in [
         (LEVEL_NOTES - 1, "RPOPLPUSH jobs done", "-TRYAGAIN others write the key"),
         (LEVEL_NOTES - 1, "BRPOPLPUSH jobs done 5", "$1\r\n1\r\n"),
@@ -51,7 +51,7 @@ async fn a_command_that_loses_a_race_goes_on_waiting() {
 }
 
 #[tokio::test]
-async fn a_client_that_waits_can_be_unblocked() {
+async fn blocked_client_can_be_unblocked() {
     let (served, mut waits) = connect(Limits::default()).await;
     exchange(&mut waits, b"CLIENT ID\r\n", ":1\r\n").await;
     let client = redis::Client::open(format!("redis://{}", served.address)).unwrap();
@@ -64,7 +64,7 @@ async fn a_client_that_waits_can_be_unblocked() {
         waits.write_all(format!("{command}\r\n").as_bytes()).await.unwrap();
         let mut unblock = redis::cmd("CLIENT");
         unblock.arg("UNBLOCK").arg(1).arg(how);
-        // It may not have begun to wait yet.
+        // The client may not be blocked yet.
         let mut unblocked = false;
         for _ in 0..1000 {
             unblocked = unblock.query_async(&mut other).await.unwrap();
@@ -80,9 +80,9 @@ async fn a_client_that_waits_can_be_unblocked() {
     exchange(&mut waits, b"PING\r\n", "+PONG\r\n").await;
 }
 
-/// What a key holds meanwhile may be as good as nothing to it.
+/// A blocked client treats a key that temporarily has another type as empty.
 #[tokio::test]
-async fn a_client_that_waits_gets_no_error_for_another_kind() {
+async fn blocked_client_gets_no_error_when_its_key_changes_type() {
     let (served, mut waits) = connect(Limits::default()).await;
     let client = redis::Client::open(format!("redis://{}", served.address)).unwrap();
     let mut other = patient(&client).await;
@@ -97,7 +97,7 @@ async fn a_client_that_waits_gets_no_error_for_another_kind() {
     ] {
         waits.write_all(format!("{command}\r\n").as_bytes()).await.unwrap();
         for step in ["", "SET a text", "DEL a", add] {
-            // Time for it to look.
+            // Give the blocked client time to poll.
             tokio::time::sleep(Duration::from_millis(100)).await;
             let mut words = step.split_whitespace();
             if let Some(name) = words.next() {
@@ -107,16 +107,17 @@ async fn a_client_that_waits_gets_no_error_for_another_kind() {
         exchange(&mut waits, b"", reply).await;
         redis::cmd("DEL").arg("a").exec_async(&mut other).await.unwrap();
     }
-    // But what it waits for has to fit where it goes.
+    // But the destination of a move must have the right type.
     waits.write_all(b"BLMOVE a text LEFT LEFT 0\r\n").await.unwrap();
     tokio::time::sleep(Duration::from_millis(100)).await;
     redis::pipe().set("text", 1).rpush("a", 1).exec_async(&mut other).await.unwrap();
     exchange(&mut waits, b"", "-WRONGTYPE").await;
 }
 
-/// A reply would say that its time is over, and libraries do not expect that here. So clients ask the next node.
+/// A null reply would signal a timeout, which libraries do not expect from a command without one. With no reply, clients retry on
+/// another node.
 #[tokio::test]
-async fn who_would_wait_for_ever_has_no_answer_from_a_node_that_stops() {
+async fn command_blocked_without_timeout_gets_no_reply_at_shutdown() {
     for (timeout, expected) in [("0", "+OK\r\n"), ("60", "+OK\r\n*-1\r\n+PONG\r\n")] {
         let (served, mut waits) = connect(Limits::default()).await;
         waits.write_all(format!("SET a 1\r\nBLPOP q {timeout}\r\nPING\r\n").as_bytes()).await.unwrap();

@@ -1,4 +1,4 @@
-//! Clients that hoard, announce and repeat: what they can make a node hold is bounded.
+//! Clients that do not read replies, announce huge requests or repeat arguments can make a node use only bounded memory.
 
 use crate::memory::{acl_file, connect, exchange};
 use annulus_redis::config::Limits;
@@ -14,7 +14,7 @@ fn without_eviction() -> Limits {
 }
 
 #[tokio::test]
-async fn what_there_is_no_memory_for_is_refused_and_those_who_read_get_everything() {
+async fn reads_are_rejected_without_memory_but_every_request_gets_a_reply() {
     let request_timeout = Duration::from_millis(200);
     let limits = Limits { client_bytes_max: 2 << 20, request_timeout, ..without_eviction() };
     let (served, mut first) = connect(limits).await;
@@ -23,14 +23,14 @@ async fn what_there_is_no_memory_for_is_refused_and_those_who_read_get_everythin
         .await;
     let mut hoarders = Vec::new();
     for _ in 0..20 {
-        // With little room in its socket, so that it stands still soon, however fast the machine is.
+        // Use a small receive buffer, so that the connection stalls soon however fast the machine is.
         let socket = tokio::net::TcpSocket::new_v4().unwrap();
         socket.set_recv_buffer_size(16 << 10).unwrap();
         let mut hoarder = socket.connect(served.address).await.unwrap();
         hoarder.write_all(&b"GET a\r\n".repeat(50)).await.unwrap();
         hoarders.push(hoarder);
     }
-    // They fill their socket buffers, and then the memory there is for them.
+    // The clients fill their socket buffers, and then the client memory.
     tokio::time::sleep(Duration::from_millis(500)).await;
     exchange(&mut first, b"PING\r\n", "+PONG\r\n").await;
     let mut refused = 0;
@@ -48,7 +48,7 @@ async fn what_there_is_no_memory_for_is_refused_and_those_who_read_get_everythin
 }
 
 #[tokio::test]
-async fn a_read_waits_for_room_though_the_one_before_was_refused() {
+async fn read_waits_for_memory_even_after_the_previous_one_was_rejected() {
     let request_timeout = Duration::from_secs(5);
     let (served, mut client) =
         connect(Limits { client_bytes_max: 2 << 20, request_timeout, ..Limits::default() }).await;
@@ -58,7 +58,7 @@ async fn a_read_waits_for_room_though_the_one_before_was_refused() {
                    later\r\n";
     exchange(&mut client, b"GET a\r\n", refused).await;
     client.write_all(b"GET a\r\n").await.unwrap();
-    // Time for it to begin to wait.
+    // Give the read time to start waiting.
     tokio::time::sleep(Duration::from_millis(100)).await;
     served.front.memory.change(2 << 20, 0);
     exchange(&mut client, b"", "$1\r\n1\r\n").await;
@@ -66,7 +66,7 @@ async fn a_read_waits_for_room_though_the_one_before_was_refused() {
 
 /// With hundreds of such clients, a node would have no time left for its peers.
 #[tokio::test]
-async fn a_long_pipeline_leaves_others_their_turn() {
+async fn long_pipeline_yields_to_other_connections() {
     for (command, counted) in [("GET a\r\n", "cmdstat_get:calls="), ("ECHO a\r\n", "cmdstat_echo:calls=")] {
         let (served, mut first) = connect(Limits::default()).await;
         let mut other = TcpStream::connect(served.address).await.unwrap();
@@ -83,11 +83,11 @@ async fn a_long_pipeline_leaves_others_their_turn() {
     }
 }
 
-/// What a node with 256Mi has for its clients.
+/// The client memory limit of a node with 256Mi.
 const SMALL_BYTES: usize = 29 << 20;
 
 #[tokio::test]
-async fn new_clients_that_read_at_once_are_all_served_by_a_small_node() {
+async fn small_node_serves_many_new_clients_that_read_concurrently() {
     let (served, mut first) = connect(Limits { client_bytes_max: SMALL_BYTES, ..Limits::default() }).await;
     served.store.delay_ms.store(2, SeqCst);
     let large = format!("${}\r\n{}\r\n", 1 << 20, "x".repeat(1 << 20));
@@ -104,7 +104,7 @@ async fn new_clients_that_read_at_once_are_all_served_by_a_small_node() {
 }
 
 #[tokio::test]
-async fn clients_that_wait_for_entries_leave_room_to_the_others() {
+async fn blocked_stream_readers_leave_memory_for_other_clients() {
     let (served, mut first) = connect(Limits { client_bytes_max: SMALL_BYTES, ..Limits::default() }).await;
     let mut waiting = Vec::new();
     for _ in 0..200 {
@@ -120,7 +120,7 @@ async fn clients_that_wait_for_entries_leave_room_to_the_others() {
 }
 
 #[tokio::test]
-async fn requests_that_are_announced_and_never_end_take_no_more_memory_than_there_is() {
+async fn incomplete_requests_stay_within_the_memory_limit() {
     let limits = Limits { client_bytes_max: 16 << 20, ..without_eviction() };
     let (served, mut first) = connect(limits).await;
     let begun = [&b"*3\r\n$3\r\nSET\r\n$1\r\na\r\n$1048576\r\n"[..], &[b'x'; 1 << 10]].concat();
@@ -128,7 +128,7 @@ async fn requests_that_are_announced_and_never_end_take_no_more_memory_than_ther
     for _ in 0..40 {
         let mut hoarder = TcpStream::connect(served.address).await.unwrap();
         hoarder.write_all(&begun).await.unwrap();
-        // One after the other, so that each finds what those before it hold.
+        // Start the requests one at a time, so that each sees the memory that the earlier ones hold.
         exchange(&mut first, b"PING\r\n", "+PONG\r\n").await;
         tokio::time::sleep(Duration::from_millis(20)).await;
         hoarders.push(hoarder);
@@ -149,7 +149,7 @@ async fn requests_that_are_announced_and_never_end_take_no_more_memory_than_ther
 }
 
 #[tokio::test]
-async fn clients_without_a_login_hold_little_whatever_they_send_and_do_not_take() {
+async fn unauthenticated_clients_hold_little_memory() {
     let (_directory, limits) = acl_file("user app on >secret allkeys +@all\n");
     let (served, mut first) = connect(limits).await;
     let blank_lines = [&b"\r\n".repeat(300_000)[..], b"*2\r\n$4\r\nAUTH\r\n$4000\r\n", &[b'x'; 3000]].concat();
@@ -157,7 +157,7 @@ async fn clients_without_a_login_hold_little_whatever_they_send_and_do_not_take(
     let mut strangers = Vec::new();
     for request in [blank_lines, refused].iter().flat_map(|request| [request; 10]) {
         let mut stranger = TcpStream::connect(served.address).await.unwrap();
-        // It is not read from to the end if it does not take its replies.
+        // The server stops reading from a client that does not read its replies.
         let _ = tokio::time::timeout(Duration::from_millis(200), stranger.write_all(request)).await;
         strangers.push(stranger);
     }
@@ -168,13 +168,13 @@ async fn clients_without_a_login_hold_little_whatever_they_send_and_do_not_take(
 }
 
 #[tokio::test]
-async fn a_page_that_makes_a_browser_send_commands_gets_none_carried_out() {
+async fn commands_inside_http_requests_are_not_executed() {
     let (served, mut first) = connect(Limits::default()).await;
     for sent in ["POST / HTTP/1.1\r\nHost: a\r\n\r\nSET evil 1\r\n", "GET a\r\nhost: a\r\nSET evil 1\r\n"] {
         let mut browser = TcpStream::connect(served.address).await.unwrap();
         browser.write_all(sent.as_bytes()).await.unwrap();
         let mut all = Vec::new();
-        // What it sent and nobody read may make the end of the connection a reset.
+        // Unread input may turn the close into a connection reset.
         let end = tokio::time::timeout(Duration::from_secs(10), browser.read_to_end(&mut all)).await;
         assert!(end.is_ok(), "the connection is still open after {sent:?}");
     }
@@ -182,14 +182,14 @@ async fn a_page_that_makes_a_browser_send_commands_gets_none_carried_out() {
 }
 
 #[tokio::test]
-async fn many_keys_are_watched_as_fast_as_they_are_read() {
+async fn watching_many_keys_is_fast() {
     let (_served, mut connection) = connect(Limits::default()).await;
     let keys: String = (100_000..300_000).map(|key| format!("$6\r\n{key}\r\n")).collect();
     exchange(&mut connection, format!("*200001\r\n$5\r\nWATCH\r\n{keys}").as_bytes(), "+OK\r\n").await;
 }
 
 #[tokio::test]
-async fn what_is_watched_is_bounded() {
+async fn total_size_of_watched_keys_is_limited() {
     let limits = Limits { connection_request_bytes_max: 10_000, ..Limits::default() };
     let (_served, mut connection) = connect(limits).await;
     exchange(&mut connection, &b"WATCH again\r\n".repeat(1000), &"+OK\r\n".repeat(1000)).await;
@@ -203,7 +203,7 @@ async fn what_is_watched_is_bounded() {
 }
 
 #[tokio::test]
-async fn keys_named_many_times_are_read_a_few_at_once() {
+async fn repeated_keys_are_read_with_bounded_concurrency() {
     let (served, mut connection) = connect(Limits::default()).await;
     exchange(&mut connection, b"SADD s a b\r\nSET k v\r\n", ":2\r\n+OK\r\n").await;
     let request = |name: &str, keys: &str| format!("{name}{}\r\n", format!(" {keys}").repeat(1000));
@@ -219,7 +219,7 @@ async fn keys_named_many_times_are_read_a_few_at_once() {
 }
 
 #[tokio::test]
-async fn the_larger_keys_are_the_fewer_are_read_at_once() {
+async fn larger_values_are_read_with_less_concurrency() {
     let limits = Limits { connection_reply_bytes_max: 64 << 10, ..Limits::default() };
     let (served, mut connection) = connect(limits).await;
     let (value, keys) = ("x".repeat(16 << 10), " k".repeat(20));
@@ -233,9 +233,9 @@ async fn the_larger_keys_are_the_fewer_are_read_at_once() {
     assert!(most <= 4, "{most} at once");
 }
 
-/// What is held once may be asked for any number of times.
+/// A request can ask for the same stored value any number of times.
 #[tokio::test]
-async fn small_requests_for_endless_replies_are_refused() {
+async fn small_requests_for_huge_replies_are_rejected() {
     let (_served, mut connection) = connect(Limits::default()).await;
     let long = "x".repeat(8000);
     let stored = format!("HSET h f {long}\r\nSADD s {long}\r\nRPUSH l {long}\r\nXADD x 1 f {long}\r\n");
@@ -258,7 +258,7 @@ async fn small_requests_for_endless_replies_are_refused() {
         refusal.push(connection.read_u8().await.unwrap());
     }
     let refusal = String::from_utf8(refusal).unwrap();
-    // On a busy machine a second may be over first.
+    // On a busy machine, the script may reach its one-second time limit first.
     assert!(refusal.starts_with("reply too large") || refusal.starts_with("the script was stopped"), "{refusal}");
     let value = "x".repeat(8 << 20);
     let stored = format!("*3\r\n$3\r\nSET\r\n$1\r\nv\r\n${}\r\n{value}\r\n", value.len());
@@ -270,9 +270,9 @@ async fn small_requests_for_endless_replies_are_refused() {
     exchange(&mut connection, b"PING\r\n", "+PONG\r\n").await;
 }
 
-/// Drawing takes memory before anything is read.
+/// Random sampling allocates memory before any element is read.
 #[tokio::test]
-async fn no_more_is_drawn_than_a_reply_may_have() {
+async fn random_sample_is_limited_by_the_maximum_reply_size() {
     let limits = Limits { connection_reply_bytes_max: 16 << 10, ..Limits::default() };
     let (_served, mut connection) = connect(limits).await;
     let members: String = (0..600).map(|number| format!(" {number}")).collect();
@@ -291,7 +291,7 @@ async fn no_more_is_drawn_than_a_reply_may_have() {
 }
 
 #[tokio::test]
-async fn members_of_several_sets_count_once() {
+async fn members_shared_by_several_sets_count_once_towards_the_limit() {
     let limits = Limits { connection_reply_bytes_max: 16 << 10, ..Limits::default() };
     let (_served, mut connection) = connect(limits).await;
     let members: String = (100..400).map(|member| format!(" {member}")).collect();
@@ -300,7 +300,7 @@ async fn members_of_several_sets_count_once() {
 }
 
 #[tokio::test]
-async fn sorted_sets_that_there_is_no_room_to_keep_are_read_again() {
+async fn sorted_sets_that_do_not_fit_in_memory_are_read_again() {
     let limits = Limits { connection_reply_bytes_max: 16 << 10, ..Limits::default() };
     let (_served, mut connection) = connect(limits).await;
     let members: String = (100..200).map(|member| format!(" 1 {member}")).collect();
@@ -310,15 +310,16 @@ async fn sorted_sets_that_there_is_no_room_to_keep_are_read_again() {
     exchange(&mut connection, request.as_bytes(), ":100\r\n:100\r\n$3\r\n100\r\n").await;
 }
 
-/// Each takes hours or gigabytes where only Lua's instructions and its own memory are counted.
+/// Each script would take hours or gigabytes if only Lua's own instructions and memory were counted.
 #[tokio::test]
-async fn scripts_are_bounded_in_what_they_call_too() {
+async fn script_limits_also_cover_library_functions() {
     let (_served, mut connection) = connect(Limits::default()).await;
     let many = "local s, t = string.rep('x', 2^23), {} for i = 1, 4000 do t[i] = s end ";
     let (too_large, too_long) = ("-ERR the result would have more than", "-ERR the script was stopped");
     for (script, expected) in [
         (format!("{many}return t"), "-ERR reply too large"),
-        // Each string would fit, but not the first two together: to encode megabytes can take a loaded machine longer than a script may run.
+        // Each string would fit, but not the first two together. The limit must be hit early, because on a loaded machine,
+        // encoding megabytes can exceed the script time limit.
         (format!("{many}t[1], t[2] = s:sub(1, 99), string.rep('x', 2^24 - 50) return cjson.encode(t)"), too_large),
         (format!("{many}return cmsgpack.pack(t)"), too_large),
         (format!("{many}return struct.pack(string.rep('s', 4000), unpack(t))"), too_large),
@@ -352,9 +353,9 @@ async fn scripts_are_bounded_in_what_they_call_too() {
     exchange(&mut connection, b"PING\r\n", "+PONG\r\n").await;
 }
 
-/// What was done before the limit must not be all that is stored.
+/// The writes from before the limit was reached must not be stored on their own.
 #[tokio::test]
-async fn a_transaction_that_meets_a_limit_writes_nothing() {
+async fn transaction_that_exceeds_a_limit_writes_nothing() {
     let (_served, mut connection) = connect(Limits::default()).await;
     let value = "x".repeat(6 << 20);
     for key in ["{t}a", "{t}b", "{t}c"] {
@@ -375,9 +376,9 @@ async fn a_transaction_that_meets_a_limit_writes_nothing() {
     exchange(&mut connection, b"EXISTS {t}a {t}b {t}c {t}d {t}e {t}f\r\n", ":3\r\n").await;
 }
 
-/// Lua's own functions would take years to find the first pattern, and end the process with the second.
+/// Lua's built-in matcher would take years for the first pattern, and crash the process with the second.
 #[tokio::test]
-async fn patterns_that_never_end_or_go_too_deep_are_errors_of_the_script() {
+async fn too_slow_or_too_deep_lua_patterns_fail_the_script() {
     let (_served, mut connection) = connect(Limits::default()).await;
     for (subject, pattern, expected) in [
         (50_000, "string.rep('.-', 10) .. 'b'", "-ERR the script was stopped: it ran for longer than a second"),
@@ -391,7 +392,7 @@ async fn patterns_that_never_end_or_go_too_deep_are_errors_of_the_script() {
 }
 
 #[tokio::test]
-async fn more_scripts_are_loaded_than_one_set_holds_and_all_are_forgotten_together() {
+async fn more_scripts_than_fit_in_one_set_can_be_loaded_and_flushed() {
     let limits = Limits { collection_bytes_max: 4 << 10, ..Limits::default() };
     let (_served, mut connection) = connect(limits).await;
     for script in 100..500 {
@@ -399,7 +400,7 @@ async fn more_scripts_are_loaded_than_one_set_holds_and_all_are_forgotten_togeth
         let mut name = [0; 42];
         connection.read_exact(&mut name).await.unwrap();
     }
-    // Of `return 100`, and of `return 499`.
+    // The digests of `return 100` and `return 499`.
     let exists =
         b"SCRIPT EXISTS 22cd37f569ce84333afb93ba232d04d5aa6bb87a e611e2060b67d30b5a400593ff31fdae9242be30\r\n";
     exchange(&mut connection, exists, "*2\r\n:1\r\n:1\r\n").await;

@@ -1,4 +1,4 @@
-//! Large collections: their pages stay hidden, scans return every element, and what the first release has stored is read.
+//! Large collections: their pages stay hidden, scans return every element, and data from the first release is readable.
 
 use crate::memory::{Memory, Served, patient, serve};
 use annulus_redis::collections::is_page;
@@ -22,12 +22,12 @@ async fn connected(memory: &Memory) -> (Served, MultiplexedConnection) {
     (served, patient(&client).await)
 }
 
-/// Names of the members that are there all the time.
+/// Returns the members that exist throughout a scan.
 fn steady() -> BTreeSet<String> {
     (0..3000).map(|number| format!("steady-{number}")).collect()
 }
 
-/// All that a scan returns from the first to the last page, while members come and go beside them.
+/// Returns the results of a full scan, during which other members are added and removed.
 async fn scanned(
     connection: &mut MultiplexedConnection,
     command: &str,
@@ -65,7 +65,7 @@ async fn scanned(
 }
 
 #[tokio::test]
-async fn scans_return_what_is_there_all_the_time() {
+async fn scans_return_all_members_that_exist_throughout() {
     let (_served, mut connection) = connected(&Memory::new(Limits::default())).await;
     for (command, add, remove) in [
         ("SSCAN", ["SADD", "NAME"], "SREM"),
@@ -87,7 +87,7 @@ async fn scans_return_what_is_there_all_the_time() {
 }
 
 #[tokio::test]
-async fn pages_are_no_keys() {
+async fn pages_are_not_visible_as_keys() {
     let memory = Memory::new(Limits::default());
     let (_served, mut connection) = connected(&memory).await;
     let elements: Vec<String> = (0..5000).map(|number| format!("element-{number}")).collect();
@@ -114,7 +114,7 @@ fn prefixed(elements: &[&[u8]]) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn what_the_first_release_has_stored_is_read_and_goes_on() {
+async fn collections_from_the_first_release_can_be_read_and_changed() {
     let memory = Memory::new(Limits::default());
     let (_served, mut connection) = connected(&memory).await;
     let old = |key: &[u8], kind, data: &[u8]| {
@@ -125,7 +125,7 @@ async fn what_the_first_release_has_stored_is_read_and_goes_on() {
     let scored =
         [&1.5_f64.to_be_bytes()[..], &prefixed(&[b"x"]), &3_f64.to_be_bytes(), &prefixed(&[b"y"])].concat();
     old(b"scores", Kind::SortedSet, &scored);
-    // An entry 1-1 with the field f and the value v, which is the last, of one that was added.
+    // A stream with one entry, 1-1, with field f and value v. Its last ID is 1-1, and one entry was ever added.
     let stream =
         [&[0x0a, 12, 0x0a, 4, 8, 1, 16, 1, 0x12, 1, b'f', 0x12, 1, b'v'][..], &[0x12, 4, 8, 1, 16, 1, 0x20, 1]];
     old(b"stream", Kind::Stream, &stream.concat());
@@ -147,9 +147,9 @@ async fn what_the_first_release_has_stored_is_read_and_goes_on() {
     );
 }
 
-/// The level of a ring may have been raised, and a node that has yet to hear of it carries out the next command.
+/// After the data level is raised, a node that does not know that yet may execute the next command.
 #[tokio::test]
-async fn a_node_that_has_not_heard_of_trees_keeps_them() {
+async fn node_with_a_stale_data_level_preserves_paged_collections() {
     let memory = Memory::new(Limits::default());
     let (_served, mut connection) = connected(&memory).await;
     let names: Vec<String> = (0..3000).map(|number| format!("element-{number:05}")).collect();
@@ -179,7 +179,7 @@ async fn a_node_that_has_not_heard_of_trees_keeps_them() {
 }
 
 #[tokio::test]
-async fn sets_and_hashes_in_cells_are_read_and_go_on() {
+async fn sets_and_hashes_stored_as_cells_can_be_read_and_changed() {
     let memory = Memory::new(Limits::default());
     let (_served, mut connection) = connected(&memory).await;
     let members = (0..500).map(|number| Bytes::from(format!("m{number}"))).collect::<Vec<_>>();
@@ -194,7 +194,7 @@ async fn sets_and_hashes_in_cells_are_read_and_go_on() {
     assert_eq!(hash, ["f", "v", "n", "6"]);
 }
 
-/// One of each kind, too large to be written in one step.
+/// Returns one value of each collection type, each too large to be written in one transaction.
 fn large_values() -> Vec<FileValue> {
     let name = |number: u64| Bytes::from(format!("element-{number:05}"));
     let id = |ms, sequence| EntryId { ms, sequence };
@@ -217,7 +217,7 @@ fn large_values() -> Vec<FileValue> {
     ]
 }
 
-/// Stores them in database 3 as key-0, key-1 and so on.
+/// Stores the large values in database 3 as key-0, key-1 and so on.
 async fn store_large_values(memory: &Memory, expires_at_ms: Option<u64>) {
     for (key, value) in (0..).zip(large_values()) {
         let item = Item { database: 3, key: Bytes::from(format!("key-{key}")), value: Ok(value), expires_at_ms };
@@ -225,7 +225,7 @@ async fn store_large_values(memory: &Memory, expires_at_ms: Option<u64>) {
     }
 }
 
-/// All that is stored, by database and key.
+/// Returns all stored items, by database and key.
 fn stored_items(memory: &Memory) -> BTreeMap<(u64, Bytes), Item> {
     let mut items = Items::new(memory.now_ms());
     for stored in memory.keys() {
@@ -248,14 +248,14 @@ fn assert_large_values(found: Vec<Item>) {
     }
 }
 
-/// Replaces bytes of the same length, wherever they are. Returns whether there were any.
+/// Replaces every occurrence of `from` with `to`, which has the same length. Returns whether there was any.
 fn replace_all(content: &mut [u8], from: &[u8], to: &[u8]) -> bool {
     let places: Vec<usize> = (0..content.len()).filter(|&at| content[at..].starts_with(from)).collect();
     places.iter().for_each(|&at| content[at..at + to.len()].copy_from_slice(to));
     !places.is_empty()
 }
 
-/// Stores a sorted set whose first member has a score that is no number, as earlier releases did after a weight of 0.
+/// Stores a sorted set whose first member has a NaN score, which earlier releases could produce with a weight of 0.
 async fn store_nan(memory: &Memory, connection: &mut MultiplexedConnection, members: usize) {
     let mut add = redis::cmd("ZADD");
     add.arg("z").arg("-inf").arg("x").arg("-5").arg("low");
@@ -263,7 +263,7 @@ async fn store_nan(memory: &Memory, connection: &mut MultiplexedConnection, memb
         add.arg(number + 1).arg(format!("member-{number}"));
     }
     add.exec_async(connection).await.unwrap();
-    // As scores are ordered, negative infinity and what is below it.
+    // Negative infinity and the NaN that sorts below it, in the order-preserving encoding of scores.
     let (infinite, no_number) = (0x000f_ffff_ffff_ffff_u64.to_be_bytes(), 0x0007_ffff_ffff_ffff_u64.to_be_bytes());
     let (mut hashes, mut keys) = (Vec::<[[u8; 8]; 2]>::new(), memory.keys());
     keys.sort_by_key(|key| !is_page(key));
@@ -276,7 +276,8 @@ async fn store_nan(memory: &Memory, connection: &mut MultiplexedConnection, memb
         let (before, mut content) = (xxh3_64(&content), content.to_vec());
         let mut is_changed = replace_all(&mut content, &infinite, &no_number);
         if !is_page(&key) {
-            // Pages are named by their hashes, and earlier releases did not note that there is no such score.
+            // Pages are referenced by their hashes, so update those. Also remove the marker for "no NaN scores", which earlier
+            // releases did not write.
             for [before, after] in &hashes {
                 is_changed |= replace_all(&mut content, before, after);
             }
@@ -296,7 +297,7 @@ async fn store_nan(memory: &Memory, connection: &mut MultiplexedConnection, memb
 }
 
 #[tokio::test]
-async fn a_stored_score_that_is_no_number_is_zero() {
+async fn stored_nan_score_is_read_as_zero() {
     for members in [3, 600] {
         let memory = Memory::new(Limits::default());
         let (_served, mut connection) = connected(&memory).await;
@@ -315,7 +316,7 @@ async fn a_stored_score_that_is_no_number_is_zero() {
 }
 
 #[tokio::test]
-async fn large_collections_go_into_files_and_back() {
+async fn large_collections_round_trip_through_rdb_items() {
     let memory = Memory::new(Limits::default());
     let expires_at_ms = Some(memory.now_ms() + 1_000_000);
     store_large_values(&memory, expires_at_ms).await;
@@ -324,9 +325,9 @@ async fn large_collections_go_into_files_and_back() {
     assert_large_values(found.into_values().collect());
 }
 
-/// Some pages fit, and are written before the one that does not.
+/// Some pages fit, and are written before the one that exceeds the limit.
 #[tokio::test]
-async fn a_command_that_fails_leaves_a_large_collection_as_it_was() {
+async fn failed_command_leaves_a_large_collection_unchanged() {
     let memory = Memory::new(Limits { value_bytes_max: 64 << 10, ..Limits::default() });
     store_large_values(&memory, None).await;
     let (_served, mut connection) = connected(&memory).await;
@@ -343,22 +344,22 @@ async fn a_command_that_fails_leaves_a_large_collection_as_it_was() {
         let refused = redis::cmd(words[0]).arg(&words[1..]).arg(&large).exec_async(&mut connection).await;
         assert!(refused.unwrap_err().to_string().contains("value too large"), "{command}");
     }
-    // A script may catch the error and go on.
+    // A script can catch the error and continue.
     let script = "redis.pcall('lset', KEYS[1], 2500, ARGV[1]) redis.call('rpush', KEYS[1], 'last') \
                   return redis.call('rpop', KEYS[1])";
     let mut eval = redis::cmd("EVAL");
     eval.arg(script).arg(1).arg("key-0").arg(&large);
     assert_eq!(eval.query_async::<String>(&mut connection).await.unwrap(), "last");
-    // What RESTORE is to replace is deleted first.
+    // RESTORE deletes the old value first, and that must be rolled back too.
     let value = Ok(FileValue::List(vec![large.into()]));
     let item = Item { database: 3, key: Bytes::from("key-1"), value, expires_at_ms: None };
     assert!(put(&memory, &item).await.is_err());
     assert_large_values(stored_items(&memory).into_values().collect());
 }
 
-/// A restore reads a file for hours.
+/// A restore can take hours, so keys may expire while it runs.
 #[tokio::test]
-async fn nothing_comes_of_a_large_collection_that_has_expired_meanwhile() {
+async fn restore_skips_a_large_collection_that_has_expired() {
     let memory = Memory::new(Limits::default());
     let (past_ms, soon_ms) = (memory.now_ms() - 1, memory.now_ms() + 1_000_000);
     store_large_values(&memory, Some(past_ms)).await;
@@ -367,13 +368,13 @@ async fn nothing_comes_of_a_large_collection_that_has_expired_meanwhile() {
         assert!(put_if_absent(&memory, &item).await.unwrap());
     }
     assert!(stored_items(&memory).is_empty());
-    // Nor does its expiry get lost on the way.
+    // A collection that has not expired keeps its expiry time.
     store_large_values(&memory, Some(soon_ms)).await;
     assert!(stored_items(&memory).values().all(|item| item.expires_at_ms == Some(soon_ms)));
 }
 
 #[tokio::test]
-async fn keys_that_are_there_are_left_and_others_come_whole() {
+async fn put_if_absent_keeps_existing_keys_and_restores_missing_ones_whole() {
     let memory = Memory::new(Limits::default());
     let expires_at_ms = Some(memory.now_ms() + 1_000_000);
     let item = |key: String, value| Item { database: 3, key: key.into(), value: Ok(value), expires_at_ms };
@@ -413,13 +414,13 @@ async fn keys_that_are_there_are_left_and_others_come_whole() {
 }
 
 #[tokio::test]
-async fn large_collections_go_whole_to_other_keys_and_databases() {
+async fn large_collections_can_be_renamed_copied_and_moved() {
     let memory = Memory::new(Limits::default());
     store_large_values(&memory, None).await;
     let (_served, mut connection) = connected(&memory).await;
     redis::cmd("SELECT").arg(3).exec_async(&mut connection).await.unwrap();
     for key in 0..large_values().len() {
-        // Each is in another hash slot.
+        // Each name is in a different hash slot.
         let [key, moved, copied] = ["key", "moved", "copied"].map(|name| format!("{name}-{key}"));
         redis::cmd("RENAME").arg(&key).arg(&moved).exec_async(&mut connection).await.unwrap();
         redis::cmd("COPY").arg(&moved).arg(&copied).exec_async(&mut connection).await.unwrap();
@@ -433,9 +434,9 @@ async fn large_collections_go_whole_to_other_keys_and_databases() {
     assert_large_values(moved);
 }
 
-/// Commands read and write what a key holds. Earlier levels keep all consumers there.
+/// Every command reads and writes the stream's main object. Earlier data levels store all consumers in it.
 #[tokio::test]
-async fn a_stream_with_thousands_of_consumers_is_as_small_as_any() {
+async fn stream_object_stays_small_with_thousands_of_consumers() {
     const CONSUMERS: usize = 4000;
     let before = Memory::of_level(Limits::default(), LEVEL_NOTES - 1);
     let (_served, mut connection) = connected(&before).await;

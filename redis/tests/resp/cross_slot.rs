@@ -19,7 +19,7 @@ async fn served(level: u32, setting: Option<CrossSlotTransactions>) -> (Served, 
     (served, connection)
 }
 
-/// Sends requests, and returns once their first transaction on the slot of a key waits for the sender that is returned.
+/// Sends requests, and returns once their first transaction on the slot of `key` is paused. The returned sender resumes it.
 async fn send_until_held(
     served: &Served,
     client: &mut TcpStream,
@@ -36,7 +36,7 @@ async fn send_until_held(
 }
 
 #[tokio::test]
-async fn exec_is_one_transaction_as_level_and_setting_say() {
+async fn exec_atomicity_depends_on_data_level_and_setting() {
     use CrossSlotTransactions::{Atomic, Batch};
     for (level, setting, is_watched, transactions) in [
         (LEVEL_ATOMIC, None, false, 1),
@@ -94,7 +94,7 @@ async fn below_the_atomic_level_a_change_of_the_second_watched_slot_is_reported(
 }
 
 #[tokio::test]
-async fn an_exec_beyond_the_limits_of_a_transaction_executes_slot_by_slot_unless_it_is_watched() {
+async fn oversized_exec_runs_slot_by_slot_unless_it_is_watched() {
     let (served, mut connection) = served(LEVEL_ATOMIC, None).await;
     // Small requests with large writes.
     let large = "MULTI\r\nSETRANGE a 7000000 x\r\nSETRANGE b 7000000 x\r\nSETRANGE c 7000000 x\r\nEXEC\r\n";

@@ -1,8 +1,8 @@
-//! The same commands to a Redis server and to Annulus, and every reply compared: scripts are in `redis/`.
+//! Differential tests: send the same commands to a Redis server and to Annulus, and compare every reply. The scripts are in
+//! `redis/`.
 //!
-//! A line is an inline command. Before it may stand `~` (an array is compared without its order), `?` (only the kind of
-//! the reply is compared), `=` (numbers are compared, however many digits they have) or `!` (both refuse, in whatever words).
-//! `@wait N` pauses N milliseconds.
+//! Each line is an inline command, with an optional prefix: `~` ignores the order of arrays, `?` compares only the reply type,
+//! `=` compares numbers by value, and `!` expects both to return an error with any text. `@wait N` pauses for N milliseconds.
 
 use crate::memory::{Memory, Served, serve};
 use annulus_redis::config::Limits;
@@ -25,12 +25,12 @@ struct Redis {
 }
 
 impl Redis {
-    /// `None`: there is none on this machine.
+    /// Returns `None` if `redis-server` is not installed.
     async fn start() -> Option<Self> {
         Self::start_with(&[]).await
     }
 
-    /// One that finds a file from before.
+    /// Starts a server that loads this RDB file.
     async fn start_with(file: &[u8]) -> Option<Self> {
         let directory = tempfile::tempdir().unwrap();
         if !file.is_empty() {
@@ -80,7 +80,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     }
 }
 
-/// A reply: its kind, its text, and what is in it.
+/// A reply: its type, its text, and its elements.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Reply {
     kind: char,
@@ -115,7 +115,7 @@ async fn reply<R: AsyncBufRead + Unpin>(from: &mut R) -> Reply {
 }
 
 impl Reply {
-    /// The same with no more digits than tell a number from others.
+    /// Returns the reply with all numbers in their shortest form.
     fn with_plain_numbers(mut self) -> Self {
         if let Ok(number) = self.text.parse::<f64>() {
             self.text = number.to_string();
@@ -124,7 +124,7 @@ impl Reply {
         self
     }
 
-    /// Sets have no order; maps are compared by their pairs.
+    /// Sorts sets and the pairs of maps, and also arrays if `arrays` is set, so that their order is ignored.
     fn sorted(mut self, arrays: bool) -> Self {
         self.items = self.items.into_iter().map(|item| item.sorted(arrays)).collect();
         match self.kind {
@@ -141,7 +141,7 @@ impl Reply {
     }
 }
 
-/// Runs the scripts against both; every difference is told.
+/// Runs a script against both servers, and returns a description of every difference.
 async fn compare<S: AsyncRead + AsyncWrite + Unpin>(
     script: &str,
     redis: &mut Connection<UnixStream>,
@@ -171,7 +171,7 @@ async fn compare<S: AsyncRead + AsyncWrite + Unpin>(
 }
 
 #[tokio::test]
-async fn replies_are_those_of_redis() {
+async fn replies_match_redis() {
     let Some(server) = Redis::start().await else { return };
     let mut differences = String::new();
     let scripts = Path::new("tests/resp/redis");
@@ -179,17 +179,17 @@ async fn replies_are_those_of_redis() {
         let path = entry.unwrap().path();
         let script = std::fs::read_to_string(&path).unwrap();
         let memory = || Memory::new(Limits::default());
-        // As long as nodes of the first release have to read it, everything is stored as they do.
+        // Also test data level 1, which stores everything in the format that nodes of the first release can read.
         for (version, memory) in
             [("2", memory()), ("3", memory()), ("2", Memory::of_level(Limits::default(), LEVEL_FIRST))]
         {
-            // With each change they write all of a collection, which takes long for large ones.
+            // That format rewrites the whole collection on each change, which is too slow for large ones.
             if memory.level() == LEVEL_FIRST && path.ends_with("large.txt") {
                 continue;
             }
             let first_level = if memory.level() == LEVEL_FIRST { ", stored as in the first release" } else { "" };
             let served = serve(memory).await;
-            // A node of a real ring instead.
+            // If this variable is set, test a node of a real ring instead.
             let node = std::env::var("ANNULUS_ADDRESS").unwrap_or_else(|_| served.address.to_string());
             let mut redis = server.connect().await;
             let mut annulus = Connection(BufReader::new(TcpStream::connect(&node).await.unwrap()));
@@ -209,7 +209,7 @@ async fn replies_are_those_of_redis() {
     assert!(differences.is_empty(), "\n{differences}");
 }
 
-/// What a subscriber has heard until now: channels with what they said.
+/// Returns the channels and payloads of the messages that a subscriber has received so far.
 async fn heard<S, L>(client: &mut Connection<S>, listener: &mut Connection<L>) -> Vec<(String, String)>
 where
     S: AsyncRead + AsyncWrite + Unpin,
@@ -229,7 +229,7 @@ where
     }
 }
 
-/// Runs the commands of a file, and compares what subscribers hear of each with these letters of `notify-keyspace-events`.
+/// Runs the commands in `events.txt` with `notify-keyspace-events` set to `letters`, and compares the notifications for each.
 async fn compare_events(server: &Redis, letters: &str) -> String {
     let (served, mut redis, mut annulus) = side_by_side(server).await;
     let mut redis_listener = server.connect().await;
@@ -252,7 +252,7 @@ async fn compare_events(server: &Redis, letters: &str) -> String {
         let mut expected = heard(&mut redis, &mut redis_listener).await;
         let mut told = heard(&mut annulus, &mut annulus_listener).await;
         if letters != "KEA" {
-            // They need no setting.
+            // Annulus publishes `del` events regardless of the setting.
             for events in [&mut expected, &mut told] {
                 events.retain(|(channel, payload)| payload != "del" && !channel.ends_with(":del"));
             }
@@ -265,7 +265,7 @@ async fn compare_events(server: &Redis, letters: &str) -> String {
 }
 
 #[tokio::test]
-async fn events_are_those_of_redis() {
+async fn keyspace_events_match_redis() {
     let Some(server) = Redis::start().await else { return };
     let mut differences = String::new();
     for letters in ["KEA", "EA", "Kg", "K$", "Kl", "Ks", "Kh", "Kz", "Kt", "A"] {
@@ -277,27 +277,27 @@ async fn events_are_those_of_redis() {
     assert!(differences.is_empty(), "\n{differences}");
 }
 
-/// A node with nothing in it, and connections to Redis and to it.
+/// Starts an empty Annulus server, and returns it with connections to Redis and to it.
 async fn side_by_side(server: &Redis) -> (Served, Connection<UnixStream>, Connection<TcpStream>) {
     let served = serve(Memory::new(Limits::default())).await;
     let annulus = Connection(BufReader::new(TcpStream::connect(&served.address).await.unwrap()));
     (served, server.connect().await, annulus)
 }
 
-/// Names that both know, of those in a reply.
+/// Returns the names in a reply that both servers know.
 fn names(reply: Reply, known: &BTreeSet<String>) -> BTreeSet<String> {
     reply.items.into_iter().map(|item| item.text).filter(|name| known.contains(name)).collect()
 }
 
-/// What COMMAND INFO tells of the subcommands of a command: by name, the number of arguments and where the keys are.
+/// Returns the arity and key positions of each subcommand in a `COMMAND INFO` reply, by name.
 fn subcommands(command: &Reply) -> BTreeMap<String, Vec<Reply>> {
     let told = |of: &Reply| (of.items[0].text.clone(), [&of.items[1..2], &of.items[3..6]].concat());
     command.items[9].items.iter().map(told).collect()
 }
 
-/// By these a client of a cluster finds the keys of a command, and by them the node that it sends it to.
+/// A cluster client uses the key positions to find a command's keys, and from them the node to send it to.
 #[tokio::test]
-async fn clients_find_keys_as_with_redis() {
+async fn key_positions_match_redis() {
     let Some(server) = Redis::start().await else { return };
     let (_served, mut redis, mut annulus) = side_by_side(&server).await;
     let list = annulus.ask("COMMAND LIST").await.items.into_iter().map(|item| item.text);
@@ -314,14 +314,14 @@ async fn clients_find_keys_as_with_redis() {
         };
         let (expected_whole, found_whole) = (expected, found);
         let (expected, found, name) = (told(&expected_whole), told(&found_whole), &expected_whole.items[0].text);
-        // Redis says it of each subcommand, and here it is said of all together.
+        // Redis reports these for each subcommand, and Annulus for the command as a whole.
         let has_subcommands = ["memory", "object", "xgroup", "xinfo"].contains(&name.as_str());
         if expected != found && !has_subcommands {
             let _ = writeln!(differences, "{name}\n  redis:   {expected:?}\n  annulus: {found:?}");
         }
         for (subcommand, found) in subcommands(&found_whole) {
             let Some(expected) = subcommands(&expected_whole).remove(&subcommand) else { continue };
-            // Redis 7.0 wants one argument more for these, so that they cannot be asked about PING.
+            // Redis 7.0 requires one more argument for these, so they cannot be used on PING there.
             if expected != found && !subcommand.starts_with("command|getkeys") {
                 let _ = writeln!(differences, "{subcommand}\n  redis:   {expected:?}\n  annulus: {found:?}");
             }
@@ -330,9 +330,9 @@ async fn clients_find_keys_as_with_redis() {
     assert!(differences.is_empty(), "\n{differences}");
 }
 
-/// What dashboards and libraries read of a server.
+/// These are the fields that dashboards and libraries read.
 #[tokio::test]
-async fn info_has_what_dashboards_read() {
+async fn info_has_the_fields_that_dashboards_read() {
     let Some(server) = Redis::start().await else { return };
     let (_served, mut redis, mut annulus) = side_by_side(&server).await;
     let wanted = "redis_version redis_mode uptime_in_seconds connected_clients blocked_clients maxclients used_memory used_memory_rss \
@@ -347,18 +347,18 @@ async fn info_has_what_dashboards_read() {
     }
 }
 
-/// What CLIENT LIST says of a client.
+/// Returns the compared fields of a client's line in `CLIENT LIST`.
 async fn listed<S: AsyncRead + AsyncWrite + Unpin>(watcher: &mut Connection<S>, id: &Reply) -> Vec<String> {
     let compared = ["name", "flags", "db", "sub", "psub", "ssub", "multi", "cmd", "user", "resp"];
     let list = watcher.ask(&format!("CLIENT LIST ID {}", id.text)).await.text;
-    // Redis is reached by a Unix socket here, for which it has a flag.
+    // The test connects to Redis through a Unix socket, for which Redis sets a flag.
     let list = list.replace("flags=U ", "flags=N ").replace("U db=", " db=");
     let is_compared = |field: &&str| field.split('=').next().is_some_and(|name| compared.contains(&name));
     list.trim_end_matches("\\n").split(' ').filter(is_compared).map(str::to_owned).collect()
 }
 
 #[tokio::test]
-async fn clients_are_listed_as_by_redis() {
+async fn client_list_matches_redis() {
     let Some(server) = Redis::start().await else { return };
     let (served, mut redis, mut annulus) = side_by_side(&server).await;
     let mut redis_watcher = server.connect().await;
@@ -389,7 +389,7 @@ async fn clients_are_listed_as_by_redis() {
 }
 
 #[tokio::test]
-async fn categories_are_those_of_redis() {
+async fn acl_categories_match_redis() {
     let Some(server) = Redis::start().await else { return };
     let (_served, mut redis, mut annulus) = side_by_side(&server).await;
     let list = [redis.ask("COMMAND LIST").await, annulus.ask("COMMAND LIST").await];
@@ -406,7 +406,7 @@ async fn categories_are_those_of_redis() {
 }
 
 #[tokio::test]
-async fn libraries_of_functions_go_both_ways() {
+async fn function_dumps_are_compatible_with_redis_in_both_directions() {
     let code = |name: &str| {
         let long = "a".repeat(100);
         format!("#!lua name={name}\nredis.register_function('{name}', function() return '{long}' end)")
@@ -437,9 +437,9 @@ async fn libraries_of_functions_go_both_ways() {
     assert_eq!(annulus.ask(list).await.sorted(true), redis.ask(list).await.sorted(true));
 }
 
-/// What one has dumped the other restores, whatever the encoding.
+/// Each server restores the other's dumps, whatever the encoding.
 #[tokio::test]
-async fn dumps_go_both_ways() {
+async fn dumps_are_compatible_with_redis_in_both_directions() {
     let Some(server) = Redis::start().await else { return };
     let (_served, mut redis, mut annulus) = side_by_side(&server).await;
     let long = format!("SET long {}", "abc".repeat(500));

@@ -1,4 +1,4 @@
-//! Events of keys cost nothing while no client listens to them.
+//! Keyspace events cost nothing while no client is subscribed to them.
 
 use crate::memory::{Memory, exchange, serve};
 use annulus_redis::config::Limits;
@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use tokio::net::TcpStream;
 
 #[tokio::test]
-async fn a_change_becomes_a_program_only_if_someone_listens() {
+async fn change_runs_as_a_program_only_if_events_have_subscribers() {
     let served = serve(Memory::new(Limits::default())).await;
     let connect = async || TcpStream::connect(served.address).await.unwrap();
     let (mut client, mut expired, mut counted) = (connect().await, connect().await, connect().await);
@@ -14,7 +14,7 @@ async fn a_change_becomes_a_program_only_if_someone_listens() {
     exchange(&mut client, b"CONFIG SET notify-keyspace-events KEA\r\nINCR a\r\n", "+OK\r\n:1\r\n").await;
     let confirmed =
         |kind: &str, name: &str| format!("*3\r\n${}\r\n{kind}\r\n${}\r\n{name}\r\n:1\r\n", kind.len(), name.len());
-    // No command causes what this one waits for.
+    // No command causes the events that this client subscribes to.
     let name = "__keyevent@*__:expired";
     exchange(&mut expired, format!("PSUBSCRIBE {name}\r\n").as_bytes(), &confirmed("psubscribe", name)).await;
     exchange(&mut client, b"INCR a\r\nSET b 1\r\n", ":2\r\n+OK\r\n").await;
@@ -28,7 +28,7 @@ async fn a_change_becomes_a_program_only_if_someone_listens() {
 }
 
 #[tokio::test]
-async fn the_setting_is_that_of_redis() {
+async fn notify_keyspace_events_is_configured_as_in_redis() {
     let served = serve(Memory::new(Limits::default())).await;
     let mut client = TcpStream::connect(served.address).await.unwrap();
     let get = b"CONFIG GET notify-keyspace-events\r\n";

@@ -1,5 +1,5 @@
-//! Fields of hashes that expire by themselves: every command at their moment, any commands beside a simple model, and the level of the
-//! data that they need.
+//! Hash field expiry: every command before and after a field expires, random commands against a simple model, and the required
+//! data level.
 
 use crate::memory::{Memory, Served, patient, serve};
 use annulus_redis::config::Limits;
@@ -13,7 +13,8 @@ use redis::aio::MultiplexedConnection;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering::SeqCst;
 
-/// Time goes on in such steps, and everything expires half way between two, so that the pace of a test plays no part.
+/// The clock advances in steps of this size, and fields expire halfway between two steps, so that the speed of the test does not
+/// matter.
 const STEP_MS: u64 = 1_000_000;
 
 /// A client, and the store with its clock.
@@ -36,7 +37,7 @@ impl Client {
         Self::of(Memory::new(Limits::default())).await
     }
 
-    /// The moment between two steps, in milliseconds since 1970.
+    /// Returns the time halfway between this step and the next, in milliseconds since 1970.
     fn moment(&self, step: u64) -> u64 {
         self.start_ms + step * STEP_MS + STEP_MS / 2
     }
@@ -61,12 +62,12 @@ impl Client {
         self.ask(line).await.unwrap_or_else(|error| panic!("{line}: {error}"))
     }
 
-    /// The fields of a hash, in any order.
+    /// Returns the fields and values of a hash.
     async fn fields(&mut self, key: &str) -> BTreeMap<String, String> {
         redis::cmd("HGETALL").arg(key).query_async(&mut self.connection).await.unwrap()
     }
 
-    /// Removes what has expired of a hash, as nodes do in the background.
+    /// Removes the expired fields of a hash, as nodes do in the background.
     async fn sweep(&self, key: &'static str) {
         let key = Bytes::from_static(key.as_bytes());
         let sweep =
@@ -75,7 +76,7 @@ impl Client {
     }
 }
 
-/// Every command that reads or changes a hash, with @ for its name.
+/// Every command that reads or changes a hash. `@` stands for the key.
 const COMMANDS: &[&str] = &[
     "HGET @ a",
     "HMGET @ a b",
@@ -108,7 +109,7 @@ const COMMANDS: &[&str] = &[
     "RENAME @ {@}renamed",
 ];
 
-/// A reply without the order of what Redis returns in any.
+/// Sorts an array reply, because Redis does not guarantee the order of hash fields.
 fn unordered(reply: Result<Value, String>) -> Result<Value, String> {
     let sorted = |mut items: Vec<Value>| {
         items.sort_by_key(|item| format!("{item:?}"));
@@ -120,7 +121,7 @@ fn unordered(reply: Result<Value, String>) -> Result<Value, String> {
     })
 }
 
-/// Has a key hold the fields a and b, others beside them, and only some of these.
+/// Recreates a hash with the given `fields`, plus `others` filler fields.
 async fn fill(client: &mut Client, key: &str, fields: &[&str], others: usize) {
     client.done(&format!("DEL {key} {{{key}}}copy {{{key}}}renamed keys")).await;
     let mut words = vec![String::from("HSET"), key.to_owned()];
@@ -133,18 +134,18 @@ async fn fill(client: &mut Client, key: &str, fields: &[&str], others: usize) {
 }
 
 #[tokio::test]
-async fn a_field_is_gone_at_its_moment_for_every_command() {
+async fn expired_field_is_invisible_to_every_command() {
     let mut client = Client::new().await;
     for others in [0, 600] {
         for command in COMMANDS {
-            // Before its moment, a field is like one that never expires; after it, as if it had never been.
+            // Until it expires, a field behaves like one without an expiry. Afterwards, it is as if it had never existed.
             for (step, left) in [(0, &["a", "b"][..]), (1, &["b"])] {
                 client.go_to(0);
                 fill(&mut client, "h", &["a", "b"], others).await;
                 let at = client.moment(0);
                 client.done(&format!("HPEXPIREAT h {at} FIELDS 1 a")).await;
                 client.go_to(step);
-                // Until then, a dump has the time.
+                // Until the field expires, a dump includes its expiry time, so the replies differ.
                 let found = if step == 0 && *command == "DUMP @" {
                     None
                 } else {
@@ -163,7 +164,7 @@ async fn a_field_is_gone_at_its_moment_for_every_command() {
 }
 
 #[tokio::test]
-async fn a_hash_goes_with_its_last_field() {
+async fn hash_is_deleted_when_its_last_field_expires() {
     let mut client = Client::new().await;
     let at = client.moment(0);
     for others in [0, 600] {
@@ -192,7 +193,7 @@ async fn a_hash_goes_with_its_last_field() {
 }
 
 #[tokio::test]
-async fn an_expiry_of_the_key_and_those_of_fields_do_not_mix() {
+async fn key_expiry_and_field_expiry_are_independent() {
     let mut client = Client::new().await;
     fill(&mut client, "h", &["a", "b"], 0).await;
     let [first, second, third] = [0, 1, 2].map(|step| client.moment(step));
@@ -212,14 +213,14 @@ async fn an_expiry_of_the_key_and_those_of_fields_do_not_mix() {
     assert_eq!(client.done("EXISTS h").await, Value::Int(0));
 }
 
-/// What may be done to a hash, of which fields are named by numbers.
+/// An operation on a hash whose fields are identified by numbers.
 #[derive(Clone, Debug)]
 enum Step {
     Set(Vec<u8>),
     SetNew(u8),
     Add(u8),
     Delete(Vec<u8>),
-    /// In so many steps; 0: the time is past.
+    /// Expires the fields after this many steps. 0 sets a time in the past.
     Expire(Vec<u8>, u64),
     Persist(Vec<u8>),
     GetAndExpire(Vec<u8>, u64),
@@ -247,7 +248,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     proptest::collection::vec(step, 1..40)
 }
 
-/// Fields with their values, and when they expire.
+/// The fields, each with its value and expiry step.
 type Model = BTreeMap<String, (String, Option<u64>)>;
 
 /// A hash and its model.
@@ -255,7 +256,7 @@ struct Compared {
     client: Client,
     model: Model,
     now: u64,
-    /// What values begin with: the longer, the more pages there are.
+    /// The prefix of all values. The longer it is, the more pages the hash has.
     padding: String,
 }
 
@@ -264,7 +265,7 @@ impl Compared {
         let names = |fields: &[u8]| fields.iter().map(|field| format!("f{field}")).collect::<Vec<_>>();
         let value = format!("{}{number}", self.padding);
         let now = self.now;
-        // Behind the name of the command, and what becomes of the model.
+        // Build the command's arguments, and then apply the same step to the model.
         let moment = |steps: u64| (steps > 0).then(|| now + steps - 1);
         let at = |steps: u64| moment(steps).map_or(1, |step| self.client.moment(step)).to_string();
         let counted =
@@ -370,7 +371,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(60))]
 
     #[test]
-    fn fields_are_those_of_a_simple_model(steps in steps(), padding in prop_oneof![Just(0_usize), Just(600)]) {
+    fn field_expiry_matches_a_simple_model(steps in steps(), padding in prop_oneof![Just(0_usize), Just(600)]) {
         tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
             let client = Client::new().await;
             let mut compared = Compared { client, model: Model::new(), now: 0, padding: "v".repeat(padding) };
@@ -383,7 +384,7 @@ proptest! {
 }
 
 #[tokio::test]
-async fn the_data_has_to_be_of_the_third_level() {
+async fn field_expiry_requires_data_level_3() {
     let memory = Memory::of_level(Limits::default(), LEVEL_EXPIRING_FIELDS - 1);
     let mut client = Client::of(memory.clone()).await;
     fill(&mut client, "h", &["a", "b"], 0).await;
@@ -416,7 +417,7 @@ async fn the_data_has_to_be_of_the_third_level() {
     let error = client.words(&[&b"RESTORE"[..], b"other", b"0", &dumped]).await.unwrap_err();
     assert!(error.contains(told), "{error}");
 
-    // Hashes of which no field expires are stored as before, byte for byte.
+    // A hash without expiring fields is stored in the earlier format, byte for byte.
     let value = |memory: &Memory| memory.object(b"h").siblings().next().map(|(_, value)| value.payload.clone());
     assert_eq!(value(&raised.memory), value(&memory));
     for key in ["h", "large"] {

@@ -1,4 +1,5 @@
-//! Libraries of functions at several nodes, and who may call them. `redis/functions.txt` compares replies with those of a Redis.
+//! Function libraries across several nodes, and the permissions of their callers. `redis/functions.txt` compares the replies with
+//! those of Redis.
 
 use crate::memory::{acl_file, connect, exchange, serve};
 use annulus_redis::config::Limits;
@@ -7,14 +8,14 @@ use std::sync::atomic::Ordering::SeqCst;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-/// A command that loads a library `mine` of one function `f`.
+/// Returns a command that loads a library `mine` with one function `f`.
 fn load(options: &str, body: &str) -> Vec<u8> {
     let code = format!(r"#!lua name=mine\nredis.register_function('f', function(keys, args) {body} end)");
     format!("FUNCTION LOAD {options} \"{code}\"\r\n").into_bytes()
 }
 
 #[tokio::test]
-async fn no_node_runs_code_that_was_replaced_at_another() {
+async fn replaced_library_takes_effect_on_every_node() {
     let (served, mut one) = connect(Limits::default()).await;
     let other = serve(served.store.clone()).await;
     let mut other = TcpStream::connect(other.address).await.unwrap();
@@ -31,9 +32,9 @@ async fn no_node_runs_code_that_was_replaced_at_another() {
     assert_eq!(left, 1, "there is more than the index");
 }
 
-/// Clients of a cluster send these to every master.
+/// Cluster clients send these commands to every master.
 #[tokio::test]
-async fn each_node_answers_as_the_first_did_that_was_sent_the_same() {
+async fn function_commands_repeated_on_each_node_get_the_same_reply() {
     let (served, mut one) = connect(Limits::default()).await;
     let other = serve(served.store.clone()).await;
     let mut other = TcpStream::connect(other.address).await.unwrap();
@@ -63,20 +64,20 @@ async fn each_node_answers_as_the_first_did_that_was_sent_the_same() {
 }
 
 #[tokio::test]
-async fn libraries_that_are_loaded_at_the_same_time_all_stay() {
+async fn concurrently_loaded_libraries_are_all_stored() {
     let (served, mut connection) = connect(Limits::default()).await;
     exchange(&mut connection, &load("", "return 1"), "$4\r\nmine\r\n").await;
     served.store.overtaken.store(3, SeqCst);
     let other = b"FUNCTION LOAD \"#!lua name=other\\nredis.register_function('g', function() return 2 end)\"\r\n";
     exchange(&mut connection, other, "$5\r\nother\r\n").await;
     exchange(&mut connection, b"FCALL f 0\r\nFCALL g 0\r\n", ":1\r\n:2\r\n").await;
-    // Within EXEC, a call runs what the commands before it have loaded.
+    // Within EXEC, a call runs the code that earlier commands have loaded.
     let exec = [b"MULTI\r\n", &load("REPLACE", "return 3")[..], b"FCALL f 1 k\r\nEXEC\r\n"].concat();
     exchange(&mut connection, &exec, "+OK\r\n+QUEUED\r\n+QUEUED\r\n*2\r\n$4\r\nmine\r\n:3\r\n").await;
 }
 
 #[tokio::test]
-async fn a_function_may_do_what_its_caller_may() {
+async fn function_has_the_permissions_of_its_caller() {
     let (_file, limits) = acl_file(
         "user default on nopass ~* &* +@all\n\
          user calls on nopass ~own +fcall +get\n\
@@ -94,9 +95,9 @@ async fn a_function_may_do_what_its_caller_may() {
 }
 
 #[tokio::test]
-async fn what_runs_out_of_memory_writes_nothing() {
+async fn script_that_runs_out_of_memory_writes_nothing() {
     let (_served, mut connection) = connect(Limits::default()).await;
-    // It asks for 72 MiB at once. To fill the memory bit by bit can take a loaded machine longer than a script may run.
+    // The script allocates 72 MiB in one go. On a loaded machine, filling the memory gradually can exceed the script time limit.
     let fill = "redis.call('set', KEYS[1], 1) local s = string.rep('x', 2^23) s = s..s..s..s..s..s..s..s..s";
     let refused = "-ERR not enough memory";
     for version in 0..3 {
@@ -111,7 +112,7 @@ async fn what_runs_out_of_memory_writes_nothing() {
 }
 
 #[tokio::test]
-async fn large_scripts_that_were_run_make_room_for_others() {
+async fn large_scripts_are_evicted_to_make_space_for_new_ones() {
     let (_served, mut connection) = connect(Limits::default()).await;
     let text = "x".repeat(1 << 20);
     for number in 0..100 {
@@ -122,7 +123,7 @@ async fn large_scripts_that_were_run_make_room_for_others() {
 }
 
 #[tokio::test]
-async fn nothing_is_loaded_by_a_transaction_whose_keys_have_changed() {
+async fn aborted_transaction_loads_no_library() {
     let (served, mut connection) = connect(Limits::default()).await;
     let mut other = TcpStream::connect(served.address).await.unwrap();
     exchange(&mut connection, b"WATCH version\r\n", "+OK\r\n").await;
@@ -133,7 +134,7 @@ async fn nothing_is_loaded_by_a_transaction_whose_keys_have_changed() {
 }
 
 #[tokio::test]
-async fn a_script_reads_no_key_that_its_user_may_not() {
+async fn script_cannot_read_keys_that_its_user_may_not() {
     let (_file, limits) = acl_file("user default on nopass ~own* &* +@all\n");
     let (_served, mut connection) = connect(limits).await;
     let refused = "-ERR This Redis command is not allowed from script";
@@ -146,7 +147,7 @@ async fn a_script_reads_no_key_that_its_user_may_not() {
 }
 
 #[tokio::test]
-async fn a_script_has_the_rights_of_who_has_sent_it() {
+async fn script_has_the_permissions_of_the_user_who_sent_it() {
     let (_file, limits) = acl_file("user default on nopass ~* &* +@all\nuser low on nopass ~low* +@all\n");
     let (_served, mut connection) = connect(limits).await;
     let read = "EVAL \"return redis.call('get', 'secret')\" 0";
@@ -155,7 +156,7 @@ async fn a_script_has_the_rights_of_who_has_sent_it() {
     while connection.read_u8().await.unwrap() != b'\n' {}
     exchange(&mut connection, b"", "+OK\r\n").await;
     exchange(&mut connection, format!("{read}\r\nAUTH low x\r\n").as_bytes(), "$1\r\n1\r\n+OK\r\n").await;
-    // As in Redis, EXEC carries out what is sent with the rights that are there then.
+    // As in Redis, queued commands run with the permissions that the connection has at EXEC.
     let exec = format!("MULTI\r\n{read}\r\nEXEC\r\nAUTH default x\r\n");
     exchange(&mut connection, exec.as_bytes(), "+OK\r\n+QUEUED\r\n*1\r\n-NOPERM").await;
 }

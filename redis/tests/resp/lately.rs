@@ -1,5 +1,5 @@
-//! Commands that came to Redis after the version of the redis-server that others are compared with, and those about hash
-//! slots, which that server has only as a cluster.
+//! Commands that the differential tests cannot cover: those newer than the `redis-server` that they use, and hash slot commands,
+//! which need cluster mode.
 
 use crate::memory::{connect, exchange};
 use crate::raw::check;
@@ -11,7 +11,7 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 #[tokio::test]
-async fn keys_of_a_hash_slot() {
+async fn keys_of_a_hash_slot_can_be_counted_and_listed() {
     let (_served, mut connection) = connect(Limits::default()).await;
     for key in 0..50 {
         exchange(
@@ -59,7 +59,7 @@ async fn exchange_array(connection: &mut TcpStream, request: &[u8]) -> Vec<Strin
 }
 
 #[tokio::test]
-async fn what_came_to_redis_lately() {
+async fn commands_of_newer_redis_versions_are_supported() {
     check(&[
         ("MSETEX 2 a 1 b 2 EX 100", ":1"),
         ("MGET a b", "*2\r\n$1\r\n1\r\n$1\r\n2"),
@@ -128,18 +128,18 @@ async fn what_came_to_redis_lately() {
     .await;
 }
 
-/// What the first client of a server is answered to `HELLO 3`.
+/// The reply to `HELLO 3` for the first client of a server.
 const HELLO: &str = "%7\r\n$6\r\nserver\r\n$5\r\nredis\r\n$7\r\nversion\r\n$5\r\n7.4.5\r\n$5\r\nproto\r\n:3\r\n$2\r\nid\r\n:1\r\n\
                  $4\r\nmode\r\n$10\r\nstandalone\r\n$4\r\nrole\r\n$6\r\nmaster\r\n$7\r\nmodules\r\n*0\r\n";
 
 #[tokio::test]
-async fn a_client_that_keeps_copies_is_told_to_forget_them() {
+async fn tracking_client_receives_invalidations() {
     let (_served, mut connection) = connect(Limits::default()).await;
     let refused = "-ERR CLIENT TRACKING needs RESP3: send HELLO 3 first\r\n";
     exchange(&mut connection, b"CLIENT TRACKING ON\r\nSET a 1\r\n", &format!("{refused}+OK\r\n")).await;
     exchange(&mut connection, b"HELLO 3\r\n", HELLO).await;
     let forget = |key| format!(">2\r\n$10\r\ninvalidate\r\n*1\r\n$1\r\n{key}\r\n");
-    // Changed or not, since no node hears of every change.
+    // The key is invalidated whether or not it changed, because no node sees every change.
     let told = format!("+OK\r\n$1\r\n1\r\n{}", forget("a"));
     exchange(&mut connection, b"CLIENT TRACKING ON\r\nGET a\r\n", &told).await;
     exchange(&mut connection, b"SET a 2\r\n", "+OK\r\n").await;
@@ -150,19 +150,19 @@ async fn a_client_that_keeps_copies_is_told_to_forget_them() {
 }
 
 #[tokio::test]
-async fn a_client_that_keeps_anything_is_told_to_forget_everything() {
+async fn tracking_bcast_invalidates_everything_without_change_reports() {
     let (_served, mut connection) = connect(Limits::default()).await;
     exchange(&mut connection, b"HELLO 3\r\n", HELLO).await;
-    // What it writes itself at once, if it keeps keys with such names; all others soon.
+    // The client's own writes are invalidated immediately if they match a prefix, and everything else shortly afterwards.
     let asked = b"CLIENT TRACKING ON BCAST PREFIX a PREFIX b\r\nSET a1 1\r\nSET c1 1\r\n";
     let told =
         "+OK\r\n+OK\r\n+OK\r\n>2\r\n$10\r\ninvalidate\r\n*1\r\n$2\r\na1\r\n>2\r\n$10\r\ninvalidate\r\n_\r\n";
     exchange(&mut connection, asked, told).await;
 }
 
-/// Lettuce cannot read that everything is to be forgotten.
+/// Lettuce cannot parse the message that invalidates all keys.
 #[tokio::test]
-async fn a_client_that_keeps_anything_is_told_the_names_of_keys_that_change() {
+async fn tracking_bcast_invalidates_changed_keys_by_name() {
     let (served, mut connection) = connect(Limits::default()).await;
     served.store.tells_of_changes.store(true, SeqCst);
     exchange(&mut connection, b"HELLO 3\r\n", HELLO).await;
@@ -178,7 +178,7 @@ async fn a_client_that_keeps_anything_is_told_the_names_of_keys_that_change() {
 }
 
 #[tokio::test]
-async fn another_connection_can_be_told_what_to_forget() {
+async fn invalidations_can_be_redirected_to_another_connection() {
     let (served, mut listener) = connect(Limits::default()).await;
     let subscribed = "*3\r\n$9\r\nsubscribe\r\n$20\r\n__redis__:invalidate\r\n:1\r\n";
     exchange(&mut listener, b"CLIENT ID\r\nSUBSCRIBE __redis__:invalidate\r\n", &format!(":1\r\n{subscribed}"))

@@ -1,4 +1,5 @@
-//! Workers that leave while they wait: nothing is taken for them. Each case runs beside a Redis where there is one.
+//! Workers that disconnect while they are blocked: nothing is popped for them. Each case also runs against Redis, if it is
+//! installed.
 
 use crate::memory::{Memory, Served, serve};
 use annulus_redis::config::Limits;
@@ -19,7 +20,7 @@ enum Server {
 }
 
 impl Server {
-    /// Annulus, and Redis if it is on this machine.
+    /// Starts Annulus, and Redis if it is installed.
     async fn both() -> Vec<Self> {
         let mut servers = vec![Self::Annulus(Box::new(serve(Memory::new(Limits::default())).await))];
         let directory = tempfile::tempdir().unwrap();
@@ -49,14 +50,14 @@ impl Server {
         panic!("redis-server does not answer")
     }
 
-    /// Sends a request over a connection of its own. Returns the beginning of the reply, as long as the expected one.
+    /// Sends a request on a new connection. Returns as many bytes of the reply as `expected` has.
     async fn ask(&self, request: &str, expected: &str) -> String {
         let mut connection = self.connect().await;
         connection.write_all(format!("{request}\r\n").as_bytes()).await.unwrap();
         read(&mut *connection, expected.len()).await
     }
 
-    /// Waits until so many clients wait.
+    /// Waits until exactly `clients` clients are blocked.
     async fn has_blocked(&self, clients: usize) {
         let expected = format!("blocked_clients:{clients}\r\n");
         for attempt in 0.. {
@@ -69,7 +70,8 @@ impl Server {
         }
     }
 
-    /// A Redis reads what a client has sent before it notices that it is gone, and may serve others in between.
+    /// Returns how long the server needs to notice a disconnect. Redis first reads the client's remaining input, and may serve
+    /// other clients in between.
     fn notices_within(&self) -> Duration {
         Duration::from_millis(if matches!(self, Self::Redis(..)) { 200 } else { 0 })
     }
@@ -84,7 +86,7 @@ impl Drop for Server {
     }
 }
 
-/// So many bytes, or what came until the end, or within some seconds.
+/// Reads `bytes` bytes, or fewer if the connection closes or a few seconds pass.
 async fn read(connection: &mut dyn Stream, bytes: usize) -> String {
     let mut reply = Vec::new();
     let mut wanted = connection.take(bytes as u64);
@@ -92,7 +94,8 @@ async fn read(connection: &mut dyn Stream, bytes: usize) -> String {
     String::from_utf8(reply).unwrap()
 }
 
-/// A command that waits, one that adds what it waits for, one that tells whether that is still there, and its reply then.
+/// A blocking command, a command that adds the awaited element, a command that checks that the element is still there, and that
+/// command's expected reply.
 type Taking = (&'static str, &'static str, &'static str, &'static str);
 
 const TAKING: [Taking; 9] = [
@@ -108,7 +111,7 @@ const TAKING: [Taking; 9] = [
 ];
 
 #[tokio::test]
-async fn nothing_is_taken_for_a_worker_that_has_left() {
+async fn nothing_is_popped_for_a_disconnected_worker() {
     let many = "GET KEY2\r\n".repeat(1100);
     let sent_behind = ["", "QUIT\r\n", &many, "*1\r\n:1\r\n", "*2\r\n$3\r\nGET\r\n$1", "DEL KEY\r\n", "AGAIN\r\n"];
     for server in Server::both().await {
@@ -122,7 +125,7 @@ async fn nothing_is_taken_for_a_worker_that_has_left() {
             worker.write_all(format!("{}\r\n", taking.0.replace("KEY", &key)).as_bytes()).await.unwrap();
             workers.push((worker, key, *behind, taking));
         }
-        // One that takes nothing ends, too.
+        // A blocked reader that pops nothing must be cleaned up too.
         let mut reader = server.connect().await;
         reader.write_all(b"XREAD BLOCK 0 STREAMS s $\r\n").await.unwrap();
         server.has_blocked(workers.len() + 1).await;
@@ -144,7 +147,7 @@ async fn nothing_is_taken_for_a_worker_that_has_left() {
 }
 
 #[tokio::test]
-async fn what_comes_behind_a_command_that_waits_begins_after_it() {
+async fn commands_pipelined_after_a_blocking_command_wait_for_it() {
     for server in Server::both().await {
         let mut worker = server.connect().await;
         worker.write_all(b"BRPOP q 0\r\nSET behind 1\r\nQUIT\r\n").await.unwrap();
@@ -155,9 +158,9 @@ async fn what_comes_behind_a_command_that_waits_begins_after_it() {
     }
 }
 
-/// As of a script that pipes its commands into a connection.
+/// This happens when a shell script pipes its commands into a connection.
 #[tokio::test]
-async fn what_is_there_already_is_taken_for_a_client_that_sends_nothing_more() {
+async fn available_element_is_popped_for_a_half_closed_connection() {
     for server in Server::both().await {
         let mut client = server.connect().await;
         client.write_all(b"RPUSH q job\r\nBLPOP q 0\r\nXREAD COUNT 1 STREAMS s 0\r\n").await.unwrap();

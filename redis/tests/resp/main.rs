@@ -1,4 +1,4 @@
-//! The Redis front end over a store in memory: what clients send on a socket, and what they get.
+//! Tests of the Redis front end over an in-memory store, through real sockets.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 

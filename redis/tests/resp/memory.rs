@@ -1,4 +1,4 @@
-//! A store in memory: one replica of everything, with real objects, real tokens and a ring of three members.
+//! An in-memory store with a single replica of each key, but with real objects, real tokens and a ring of three members.
 
 use annulus_redis::broker::events::KeyEvent;
 use annulus_redis::broker::{Broker, Message, Names, Subscription};
@@ -32,7 +32,7 @@ use uuid::Uuid;
 
 const NAMES: [&str; 3] = ["demo-0", "demo-1", "demo-2"];
 
-/// The store; clones share everything.
+/// The in-memory store. Clones share all state.
 #[derive(Clone)]
 pub struct Memory(Arc<Shared>);
 
@@ -43,31 +43,31 @@ pub struct Shared {
     programs: Runner,
     broker: Arc<Broker>,
     clock: AtomicU64,
-    /// The time at which the wall clock has stopped; zero: it runs.
+    /// The time at which the wall clock is frozen, or zero if it runs.
     pub stopped_at_ms: AtomicU64,
     /// Added to the wall clock.
     pub ahead_ms: AtomicU64,
-    /// What every request is answered with, if set.
+    /// If set, every request fails with this error.
     pub failure: Mutex<Option<RequestError>>,
-    /// Hash slots in which nothing can be written, though they can be read.
+    /// Hash slots in which transactions fail, although reads still work.
     pub read_only: Mutex<BTreeSet<u16>>,
-    /// The next transaction in this hash slot takes this away, and waits until it is told to go on.
+    /// The next transaction on this hash slot takes the receiver, and pauses until it fires.
     pub held_up: Mutex<Option<(u16, oneshot::Receiver<()>)>>,
     /// How long reads and writes take.
     pub delay_ms: AtomicU64,
-    /// Whether only writes take so long, and GETs are answered at once.
+    /// Whether GETs are answered immediately, without the delay.
     pub reads_at_once: AtomicBool,
-    /// Reads and writes under way, and the most there ever were.
+    /// The number of reads and writes in flight, and its peak.
     under_way: AtomicU64,
     pub most_under_way: AtomicU64,
-    /// Transactions so far.
+    /// Number of transactions so far.
     pub transactions: AtomicU64,
-    /// How often all nodes were told who listens.
+    /// Number of calls of `announce_listeners`.
     pub announcements: AtomicU64,
-    /// So many of the next transactions find that others have written their keys just before.
+    /// The next this many transactions find that another client has just written their keys.
     pub overtaken: AtomicU64,
     pub without_ring: AtomicBool,
-    /// Whether all keys that change are told of, which is up to the test.
+    /// Whether the store claims to report all changed keys. The test has to report them itself.
     pub tells_of_changes: AtomicBool,
     pub unreachable: Mutex<Vec<String>>,
 }
@@ -85,13 +85,13 @@ impl Memory {
         Self::with_addresses(limits, ["127.0.0.1:7001", "node-1.demo:6379", "[::1]:6379"])
     }
 
-    /// One whose ring has nodes that can read no higher level.
+    /// Creates a store whose ring has this data level.
     pub fn of_level(limits: Limits, level: u32) -> Self {
         let addresses = ["127.0.0.1:7001", "node-1.demo:6379", "[::1]:6379"];
         Self::with_ring(limits, Ring { level, created_at_level: Some(level), ..ring(addresses) })
     }
 
-    /// One with the same data and another level.
+    /// Returns a copy of the store with another data level.
     pub fn at_level(&self, level: u32) -> Self {
         let other = Self::with_ring(self.limits.clone(), Ring { level, ..self.view.ring().clone() });
         other.objects.lock().unwrap().clone_from(&self.objects.lock().unwrap());
@@ -129,7 +129,7 @@ impl Memory {
         }))
     }
 
-    /// Lets a key have another concurrent value, as from a replica that was cut off.
+    /// Adds a concurrent value to a key, as if it came from a partitioned replica.
     pub fn put_blind(&self, key: &[u8], value: Value, actor: u64) {
         let mut objects = self.objects.lock().unwrap();
         let object = objects.entry(self.storage_key(key)).or_default();
@@ -140,7 +140,7 @@ impl Memory {
         self.objects.lock().unwrap().get(&self.storage_key(key)).cloned().unwrap_or_default()
     }
 
-    /// Changes a key as the first release did.
+    /// Changes a key in the format of the first release.
     pub fn change_now(&self, key: &[u8], change: &Change) {
         let now_ms = self.now_ms();
         let (actor, timestamp) = (Actor { incarnation: 1, birth: 1 }, self.next_timestamp(now_ms));
@@ -150,12 +150,12 @@ impl Memory {
         *object = object.change(change, by).0.unwrap();
     }
 
-    /// Removes what is left of deleted keys.
+    /// Removes the tombstones of deleted keys.
     pub fn collect(&self) {
         self.objects.lock().unwrap().retain(|_, object| object.visible(0).is_some());
     }
 
-    /// All keys as they are stored.
+    /// Returns all keys in their stored form.
     pub fn keys(&self) -> Vec<Bytes> {
         self.objects.lock().unwrap().keys().map(|key| key.slice(8..)).collect()
     }
@@ -182,7 +182,7 @@ impl Memory {
         Written { timestamp, context: object.context(), existed }
     }
 
-    /// Writes what keys hold once more.
+    /// Rewrites the keys with their current values, as a concurrent writer would.
     fn write_again(&self, keys: &[Bytes]) {
         let mut objects = self.objects.lock().unwrap();
         for key in keys {
@@ -433,7 +433,7 @@ pub struct Served {
 }
 
 impl Served {
-    /// What is told of clients to Prometheus.
+    /// Returns the client metrics in the Prometheus text format.
     pub fn metrics(&self) -> String {
         let (mut registry, mut text) = (Registry::default(), String::new());
         registry.register_collector(Box::new(self.front.clone()));
@@ -441,13 +441,13 @@ impl Served {
         text
     }
 
-    /// What all clients hold.
+    /// Returns the memory that all clients hold, in bytes.
     pub fn held_bytes(&self) -> usize {
         self.front.memory.held_bytes()
     }
 }
 
-/// A connection that waits for longer than half a second: machines that run tests are busy.
+/// Connects with long timeouts. The default of half a second is too short on a busy test machine.
 #[allow(dead_code, reason = "servers of other protocols beside it have other clients")]
 pub async fn patient(client: &redis::Client) -> redis::aio::MultiplexedConnection {
     let long = Some(Duration::from_secs(60));
@@ -455,7 +455,7 @@ pub async fn patient(client: &redis::Client) -> redis::aio::MultiplexedConnectio
     client.get_multiplexed_async_connection_with_config(&config).await.unwrap()
 }
 
-/// Serves a store on some port of the loopback address.
+/// Serves a store on a free loopback port.
 pub async fn serve(store: Memory) -> Served {
     let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -481,7 +481,7 @@ pub async fn connect(limits: Limits) -> (Served, TcpStream) {
     (served, connection)
 }
 
-/// Sends bytes and reads as many as the expected reply has.
+/// Sends a request, and asserts that the next bytes received equal `expected`.
 pub async fn exchange(connection: &mut TcpStream, request: &[u8], expected: &str) {
     connection.write_all(request).await.unwrap();
     let mut reply = vec![0; expected.len()];
@@ -492,7 +492,7 @@ pub async fn exchange(connection: &mut TcpStream, request: &[u8], expected: &str
     assert_eq!(got, expected, "{request:?}");
 }
 
-/// Whether the other side ends the connection within a few seconds; what it sends until then is read.
+/// Whether the server closes the connection within a few seconds. Any data until then is discarded.
 pub async fn is_ended(connection: &mut TcpStream) -> bool {
     let ended = async { while connection.read(&mut [0; 4096]).await.is_ok_and(|bytes| bytes > 0) {} };
     tokio::time::timeout(Duration::from_secs(5), ended).await.is_ok()

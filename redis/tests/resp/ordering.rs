@@ -1,4 +1,4 @@
-//! Pipelines: as much as possible side by side, and yet as if one after the other; and what happens at the end.
+//! Pipelines execute as concurrently as possible, but take effect in order. Also tests how connections close.
 
 use crate::memory::{Memory, connect, exchange, patient, serve};
 use annulus_redis::config::Limits;
@@ -8,7 +8,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 #[tokio::test]
-async fn different_keys_go_side_by_side_and_replies_keep_their_order() {
+async fn commands_on_different_keys_run_concurrently_and_reply_in_order() {
     let (served, mut connection) = connect(Limits::default()).await;
     served.store.delay_ms.store(50, SeqCst);
     let request: String = (0..500).map(|key| format!("SET key{key} {key}\r\n")).collect();
@@ -34,12 +34,12 @@ async fn commands_on_one_key_take_effect_in_their_order() {
     exchange(&mut connection, request.as_bytes(), &expected).await;
 }
 
-/// Those that the store can answer at once do not wait for other keys, and do for what was sent before them on theirs.
+/// Reads that the store can answer immediately do not wait for other keys, but do wait for earlier commands on their own key.
 #[tokio::test]
-async fn reads_at_once_keep_their_order() {
+async fn immediate_reads_wait_for_earlier_commands_on_their_key() {
     let (served, mut connection) = connect(Limits::default()).await;
     exchange(&mut connection, b"SET b 1\r\nSADD set x\r\n", "+OK\r\n:1\r\n").await;
-    // Longer than an exchange waits.
+    // Longer than the timeout of `exchange`.
     served.store.delay_ms.store(60_000, SeqCst);
     served.store.reads_at_once.store(true, SeqCst);
     exchange(&mut connection, b"GET b\r\nGET none\r\n", "$1\r\n1\r\n$-1\r\n").await;
@@ -51,25 +51,25 @@ async fn reads_at_once_keep_their_order() {
     exchange(&mut connection, request, &expected).await;
 }
 
-/// What clients send by the thousand: a write and something on the same key after it.
+/// A common pipeline: thousands of writes, each followed by another command on the same key.
 #[tokio::test]
-async fn who_waits_for_its_key_holds_up_nobody_else() {
+async fn command_waiting_for_its_key_does_not_delay_other_keys() {
     let (served, mut connection) = connect(Limits::default()).await;
     served.store.delay_ms.store(50, SeqCst);
     let request: String = (100..400).map(|key| format!("SET {key} {key}\r\nGET {key}\r\n")).collect();
     let expected: String = (100..400).map(|key| format!("+OK\r\n$3\r\n{key}\r\n")).collect();
     exchange(&mut connection, request.as_bytes(), &expected).await;
     assert!(served.store.most_under_way.load(SeqCst) > 100, "they went side by side");
-    // Many for one key: each waits for the one before.
+    // Many commands on one key: each waits for the previous one.
     served.store.delay_ms.store(0, SeqCst);
     let request: String = (0..2000).map(|turn| format!("SET a {turn}\r\nSTRLEN a\r\n")).collect();
     let expected: String = (0..2000).map(|turn: u32| format!("+OK\r\n:{}\r\n", turn.to_string().len())).collect();
     exchange(&mut connection, request.as_bytes(), &expected).await;
 }
 
-/// A queue or a log that is filled by a pipeline: one after the other, each would take a round trip between nodes.
+/// A pipeline that fills a queue or a log. Without batching, each command would take a round trip between nodes.
 #[tokio::test]
-async fn changes_of_one_key_that_wait_take_place_together_and_in_order() {
+async fn pipelined_changes_to_one_key_are_batched_in_order() {
     let (served, mut connection) = connect(Limits::default()).await;
     served.store.delay_ms.store(5, SeqCst);
     let request: String = (0..900).map(|item| format!("RPUSH list {item}\r\n")).collect();
@@ -83,9 +83,9 @@ async fn changes_of_one_key_that_wait_take_place_together_and_in_order() {
         .await;
 }
 
-/// The first is still under way when the client gives it up.
+/// The first WATCH is still in flight when the client sends UNWATCH.
 #[tokio::test]
-async fn a_watch_that_was_given_up_does_not_count_for_the_next() {
+async fn cancelled_watch_does_not_affect_the_next_one() {
     let (served, mut connection) = connect(Limits::default()).await;
     served.store.delay_ms.store(20, SeqCst);
     let request = b"WATCH a\r\nSET a 1\r\nUNWATCH\r\nWATCH a\r\nMULTI\r\nGET a\r\nEXEC\r\n";
@@ -93,7 +93,7 @@ async fn a_watch_that_was_given_up_does_not_count_for_the_next() {
 }
 
 #[tokio::test]
-async fn a_count_sees_what_the_connection_wrote_before_it() {
+async fn dbsize_sees_earlier_writes_of_its_connection() {
     let (served, mut connection) = connect(Limits::default()).await;
     served.store.delay_ms.store(20, SeqCst);
     exchange(
@@ -105,7 +105,7 @@ async fn a_count_sees_what_the_connection_wrote_before_it() {
 }
 
 #[tokio::test]
-async fn a_client_that_takes_no_replies_is_not_read_from_without_end() {
+async fn client_that_does_not_read_replies_gets_backpressure() {
     let limits = Limits { connection_reply_bytes_max: 1 << 20, ..Limits::default() };
     let served = serve(Memory::new(limits)).await;
     let mut connection = TcpStream::connect(served.address).await.unwrap();
@@ -116,7 +116,7 @@ async fn a_client_that_takes_no_replies_is_not_read_from_without_end() {
         "+OK\r\n",
     )
     .await;
-    // A hundred thousand replies of 100 kB are asked for and none taken.
+    // Request 100,000 replies of 100 kB each, and read none of them.
     let request = "GET a\r\n".repeat(100_000);
     let (mut reader, mut writer) = connection.into_split();
     let writing = tokio::spawn(async move {
@@ -129,7 +129,7 @@ async fn a_client_that_takes_no_replies_is_not_read_from_without_end() {
         text.lines().find(|line| line.contains("duration_seconds_count{interface=\"resp\",operation=\"get\"}"));
     let carried_out: u64 = line.unwrap().rsplit(' ').next().unwrap().parse().unwrap();
     assert!(carried_out < 3000, "{carried_out} commands were carried out though no reply was taken");
-    // As soon as they are taken it goes on.
+    // Execution resumes as soon as the client reads replies.
     let mut taken = vec![0; 1 << 20];
     let mut left = 5000 * (value.len() + 11);
     while left > 0 {
@@ -138,7 +138,8 @@ async fn a_client_that_takes_no_replies_is_not_read_from_without_end() {
     drop((reader, writing));
 }
 
-/// Sends pairs of `SET` and `GET` with values of 10 kB, and reads nothing meanwhile. Whether the server has taken them all.
+/// Sends pairs of `SET` and `GET` with values of 10 kB, without reading any reply. Returns whether the server accepted all of
+/// them.
 async fn sends_first(connection: &mut TcpStream, pairs: usize) -> bool {
     let value = "x".repeat(10_000);
     let mut sent = Ok(());
@@ -151,7 +152,7 @@ async fn sends_first(connection: &mut TcpStream, pairs: usize) -> bool {
     sent.is_ok()
 }
 
-/// As many clients do with a pipeline. Both directions hold more than a connection gets while it does not read.
+/// Many clients send pipelines this way. Both the requests and the replies exceed the memory of a connection that does not read.
 #[tokio::test]
 async fn a_client_may_send_a_whole_pipeline_before_it_reads() {
     const PAIRS: usize = 3000;
@@ -169,7 +170,7 @@ async fn a_client_may_send_a_whole_pipeline_before_it_reads() {
 }
 
 #[tokio::test]
-async fn a_pipeline_that_no_memory_holds_ends_its_connection_and_no_other() {
+async fn pipeline_that_exceeds_memory_closes_only_its_own_connection() {
     let (served, mut other) = connect(Limits { client_bytes_max: 16 << 20, ..Limits::default() }).await;
     let mut connection = TcpStream::connect(served.address).await.unwrap();
     let sent = tokio::time::timeout(Duration::from_secs(30), sends_first(&mut connection, 5000)).await;
@@ -179,7 +180,7 @@ async fn a_pipeline_that_no_memory_holds_ends_its_connection_and_no_other() {
 }
 
 #[tokio::test]
-async fn at_the_end_what_was_received_is_answered() {
+async fn received_requests_are_answered_at_shutdown() {
     let served = serve(Memory::new(Limits::default())).await;
     let mut connection = TcpStream::connect(served.address).await.unwrap();
     let mut idle = TcpStream::connect(served.address).await.unwrap();
@@ -196,22 +197,23 @@ async fn at_the_end_what_was_received_is_answered() {
     assert!(TcpStream::connect(served.address).await.is_err(), "nobody listens any more");
 }
 
-/// Clients notice a connection that has ended before they use it again, and not one that ends while a request is on its way.
+/// Clients detect a closed connection before they reuse it, but cannot handle one that closes while a request is in transit.
 #[tokio::test]
-async fn at_the_end_connections_close_behind_a_reply() {
+async fn connections_close_after_a_reply_at_shutdown() {
     let (served, mut client) = connect(Limits::default()).await;
     exchange(&mut client, b"PING\r\n", "+PONG\r\n").await;
     served.shutdown.cancel();
-    // The server runs on this thread, and begins to end meanwhile. A sleep could outlast its wait for the next request.
+    // Yield so that the server, which runs on this thread, starts shutting down. A sleep could outlast its wait for the next
+    // request.
     tokio::task::yield_now().await;
     exchange(&mut client, b"PING\r\n", "+PONG\r\n").await;
     assert_eq!(client.read(&mut [0; 8]).await.unwrap(), 0);
     tokio::time::timeout(Duration::from_secs(5), served.server).await.unwrap().unwrap();
 }
 
-/// To close a socket that has something to read resets the connection, and what was on its way is lost.
+/// Closing a socket with unread input resets the connection, which loses replies that are in transit.
 #[tokio::test]
-async fn the_last_replies_arrive_whatever_the_client_still_sends() {
+async fn last_replies_arrive_even_if_the_client_keeps_sending() {
     let (served, mut first) = connect(Limits::default()).await;
     let value = "x".repeat(1 << 20);
     let stored = format!("*3\r\n$3\r\nSET\r\n$1\r\na\r\n$1048576\r\n{value}\r\n");
@@ -219,7 +221,7 @@ async fn the_last_replies_arrive_whatever_the_client_still_sends() {
     drop(first);
     served.store.delay_ms.store(100, SeqCst);
     for (request, last_reply) in [("GET a\r\nQUIT\r\n", "+OK\r\n"), ("GET a\r\n", "")] {
-        // It takes little at once, so that most is still to be sent when the server closes.
+        // Use a small receive buffer, so that most of the reply is still unsent when the server closes the connection.
         let socket = tokio::net::TcpSocket::new_v4().unwrap();
         socket.set_recv_buffer_size(16 << 10).unwrap();
         let mut client = socket.connect(served.address).await.unwrap();
@@ -240,7 +242,7 @@ async fn the_last_replies_arrive_whatever_the_client_still_sends() {
 }
 
 #[tokio::test]
-async fn a_client_that_closes_its_half_gets_its_replies() {
+async fn half_closed_connection_gets_its_replies() {
     let (served, mut connection) = connect(Limits::default()).await;
     served.store.delay_ms.store(50, SeqCst);
     connection.write_all(b"SET a 1\r\nGET a\r\n").await.unwrap();
@@ -250,14 +252,14 @@ async fn a_client_that_closes_its_half_gets_its_replies() {
     assert_eq!(replies, "+OK\r\n$1\r\n1\r\n");
 }
 
-/// A queue stores a message first and then lists its name, by a script over keys of two slots. Whoever takes a name finds the
-/// message, whichever slot comes first.
+/// A job queue stores a message and then pushes its name, in a script over two hash slots. A client that pops the name must find
+/// the message, whichever slot sorts first.
 #[tokio::test]
-async fn what_a_script_lists_last_is_there_when_it_is_found() {
+async fn cross_slot_script_writes_become_visible_in_order() {
     const PUT: &str = "redis.call('hset', KEYS[1], ARGV[1], 1) redis.call('rpush', KEYS[2], ARGV[1])";
     const TAKE: &str =
         "local name = redis.call('lpop', KEYS[2]) return {name, name and redis.call('hget', KEYS[1], name)}";
-    // This store gives no turns, and a script that is overtaken 32 times gives up. With fewer messages, none can be.
+    // This store has no slot locks, and a script fails after losing 32 races. With fewer messages than that, none can fail.
     const MESSAGES: usize = 25;
     let served = serve(Memory::new(Limits::default())).await;
     served.store.delay_ms.store(2, SeqCst);

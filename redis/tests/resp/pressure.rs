@@ -96,7 +96,7 @@ async fn clients_that_never_read_are_disconnected_when_others_need_memory() {
         client.write_all(&b"GET large\r\n".repeat(100)).await.unwrap();
         stalled.push(client);
     }
-    // Time to fill the buffers of their sockets, and then the memory.
+    // Give the clients time to fill their socket buffers, and then the client memory.
     tokio::time::sleep(Duration::from_millis(200)).await;
     is_served(&mut other).await;
     until(|| served.front.audit.stalled.load(SeqCst) > 0).await;
@@ -115,7 +115,7 @@ async fn a_slow_reader_keeps_its_connection_while_there_is_memory() {
 }
 
 #[tokio::test]
-async fn open_transactions_stay_within_the_bound_and_give_way() {
+async fn open_transactions_stay_within_the_limit_and_are_evicted() {
     const BOUND: usize = 16 * MIB;
     let inline = format!("SET a {}\r\n", "x".repeat(15_000));
     for queued in [with_value("SET", "a", 15_000), inline] {
@@ -149,7 +149,7 @@ async fn an_idle_transaction_times_out_if_it_is_large() {
 }
 
 #[tokio::test]
-async fn subscribers_that_never_read_give_way() {
+async fn subscribers_that_never_read_are_evicted() {
     let (served, mut other) = server_with(8 * MIB).await;
     let mut subscriber = slow_client(&served).await;
     exchange(&mut subscriber, b"SUBSCRIBE c\r\n", "*3\r\n$9\r\nsubscribe\r\n$1\r\nc\r\n:1\r\n").await;
@@ -161,7 +161,7 @@ async fn subscribers_that_never_read_give_way() {
 }
 
 #[tokio::test]
-async fn blocked_commands_with_large_requests_give_way() {
+async fn blocked_clients_with_large_requests_are_evicted() {
     let (served, mut other) = server_with(8 * MIB).await;
     let mut blocked = TcpStream::connect(served.address).await.unwrap();
     let request = format!("*202\r\n$5\r\nBLPOP\r\n{}$1\r\n0\r\n", bulk(50_000).repeat(200));
@@ -219,7 +219,7 @@ async fn an_idle_subscriber_outlasts_smaller_clients_that_never_read() {
 }
 
 #[tokio::test]
-async fn subscriptions_beyond_a_quarter_of_the_memory_give_way() {
+async fn subscriptions_beyond_a_quarter_of_the_memory_are_evicted() {
     let (served, mut other) = server_with(8 * MIB).await;
     let mut subscribers = Vec::new();
     for _ in 0..4 {
@@ -255,7 +255,7 @@ async fn replies_within_an_equal_share_do_not_wait_for_an_eviction() {
     exchange(&mut client, b"GET page\r\nGET page\r\n", &bulk(100_000).repeat(2)).await;
 }
 
-/// On a busy node, it may take more than a second until a client is found to be stalled.
+/// On a busy node, detecting a stalled client can take more than a second.
 #[tokio::test]
 async fn a_large_read_waits_for_an_eviction_that_is_coming() {
     let (served, _client, _slow) = full_server(Duration::from_millis(1500)).await;
@@ -263,7 +263,7 @@ async fn a_large_read_waits_for_an_eviction_that_is_coming() {
     exchange(&mut new, b"GET large\r\n", &bulk(MIB)).await;
 }
 
-/// Together they ask for twelve times the bound of a node with 256 MiB.
+/// Together they request twelve times the client memory limit of a node with 256 MiB.
 #[tokio::test]
 async fn fast_readers_of_the_largest_values_take_turns() {
     // Only the limit that has no grace period is tested, so a busy machine cannot make a reader look stalled.
@@ -287,7 +287,7 @@ async fn fast_readers_of_the_largest_values_take_turns() {
     assert_eq!(futures::future::join_all((0..11).map(read)).await, [reply_bytes; 11]);
 }
 
-/// If they waited for memory, all of them could hold a part and wait for each other.
+/// If they waited for memory instead, each could hold a part of it and they would deadlock.
 #[tokio::test]
 async fn concurrent_transactions_beyond_the_bound_are_aborted_and_the_others_commit() {
     let limits = Limits {

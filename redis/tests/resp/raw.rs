@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-/// Checks the replies to requests, on a wall clock that stands still.
+/// Checks the replies to requests, with the wall clock frozen.
 pub async fn check(cases: &[(&str, &str)]) {
     let (served, mut connection) = connect(Limits::default()).await;
     served.store.stopped_at_ms.store(served.store.now_ms(), SeqCst);
@@ -21,7 +21,7 @@ pub async fn check(cases: &[(&str, &str)]) {
 }
 
 #[tokio::test]
-async fn strings_and_keys() {
+async fn string_and_key_commands_reply_as_in_redis() {
     check(&[
         ("PING", "+PONG"),
         ("ping hi", "$2\r\nhi"),
@@ -54,7 +54,7 @@ async fn strings_and_keys() {
 }
 
 #[tokio::test]
-async fn expiry() {
+async fn expiry_commands_reply_as_in_redis() {
     check(&[
         ("TTL a", ":-2"),
         ("SET a 1 EX 100", "+OK"),
@@ -96,7 +96,7 @@ async fn expiry() {
 }
 
 #[tokio::test]
-async fn a_value_expires_when_its_time_has_come() {
+async fn value_expires_after_its_ttl() {
     let (served, mut connection) = connect(Limits::default()).await;
     exchange(&mut connection, b"SET a 1 PX 5000\r\n", "+OK\r\n").await;
     served.store.ahead_ms.store(4000, SeqCst);
@@ -106,7 +106,7 @@ async fn a_value_expires_when_its_time_has_come() {
 }
 
 #[tokio::test]
-async fn a_transaction_on_one_slot_may_ask_about_more_than_its_keys() {
+async fn single_slot_transaction_may_include_pubsub_and_cluster_queries() {
     let (served, mut connection) = connect(Limits::default()).await;
     let mut listener = TcpStream::connect(served.address).await.unwrap();
     exchange(&mut listener, b"SUBSCRIBE news\r\n", "*3\r\n$9\r\nsubscribe\r\n$4\r\nnews\r\n:1\r\n").await;
@@ -125,7 +125,7 @@ async fn info_names_the_databases_that_hold_keys() {
 }
 
 #[tokio::test]
-async fn errors_are_those_of_redis() {
+async fn errors_match_redis() {
     check(&[
         ("GET", "-ERR wrong number of arguments for 'get' command"),
         ("get a b", "-ERR wrong number of arguments for 'get' command"),
@@ -172,7 +172,7 @@ async fn errors_are_those_of_redis() {
 }
 
 #[tokio::test]
-async fn what_is_not_offered_is_refused_and_says_so() {
+async fn unsupported_command_is_rejected_with_a_reason() {
     let (served, mut connection) = connect(Limits::default()).await;
     exchange(&mut connection, b"VADD a VALUES 1 2 b\r\n", "-ERR ANNULUS unsupported: 'vadd' works on a type")
         .await;
@@ -180,7 +180,7 @@ async fn what_is_not_offered_is_refused_and_says_so() {
 }
 
 #[tokio::test]
-async fn failures_of_the_store_have_the_prefixes_that_clients_know() {
+async fn store_errors_have_the_prefixes_that_clients_know() {
     let (served, mut connection) = connect(Limits::default()).await;
     let bytes = (9, 8);
     for (failure, expected) in [
@@ -190,7 +190,7 @@ async fn failures_of_the_store_have_the_prefixes_that_clients_know() {
             "-CLUSTERDOWN 1 of 2 needed replicas answered; missing: demo-2\r\n",
         ),
         (RequestError::TimedOut(Duration::from_secs(5)), "-CLUSTERDOWN timed out after 5s\r\n"),
-        // No library may repeat it.
+        // Client libraries must not retry this error.
         (RequestError::Uncertain("it may have taken place".into()), "-UNCERTAIN it may have taken place\r\n"),
         (
             RequestError::Overloaded("the queue is full"),
@@ -216,7 +216,7 @@ async fn failures_of_the_store_have_the_prefixes_that_clients_know() {
 }
 
 #[tokio::test]
-async fn the_third_version_after_hello() {
+async fn hello_3_switches_to_resp3() {
     let (_served, mut connection) = connect(Limits::default()).await;
     exchange(
         &mut connection,
@@ -226,7 +226,7 @@ async fn the_third_version_after_hello() {
     .await;
     let rest = "$5\r\nproto\r\n:2\r\n$2\r\nid\r\n:1\r\n$4\r\nmode\r\n$10\r\nstandalone\r\n$4\r\nrole\r\n$6\r\nmaster\r\n$7\r\nmodules\r\n*0\r\n";
     exchange(&mut connection, b"", rest).await;
-    // Replies of commands that came before HELLO, in one write with it, are still of the second version.
+    // Commands that are pipelined before HELLO are still answered in RESP2.
     exchange(&mut connection, b"GET a\r\nHELLO 3 SETNAME me\r\n", "$-1\r\n%7\r\n$6\r\nserver\r\n").await;
     let mut rest = vec![0; 1024];
     let read = connection.read(&mut rest).await.unwrap();
@@ -243,7 +243,7 @@ async fn the_third_version_after_hello() {
 }
 
 #[tokio::test]
-async fn a_value_over_the_limit_is_refused_and_the_connection_goes_on() {
+async fn oversized_value_is_rejected_and_the_connection_stays_open() {
     let (served, mut connection) = connect(Limits { value_bytes_max: 100_000, ..Limits::default() }).await;
     let mut request = b"*3\r\n$3\r\nSET\r\n$1\r\na\r\n$1000000\r\n".to_vec();
     request.extend(vec![b'x'; 1_000_000]);
@@ -271,20 +271,20 @@ async fn quit_answers_and_closes_and_the_rest_is_dropped() {
 }
 
 #[tokio::test]
-async fn replies_can_be_left_out() {
+async fn client_reply_suppresses_replies() {
     let (_served, mut connection) = connect(Limits::default()).await;
     let request = b"CLIENT REPLY SKIP\r\nPING 1\r\nPING 2\r\nCLIENT REPLY OFF\r\nPING 3\r\nGET a\r\nCLIENT REPLY ON\r\nPING 4\r\n";
     exchange(&mut connection, request, "$1\r\n2\r\n+OK\r\n$1\r\n4\r\n").await;
 }
 
 #[tokio::test]
-async fn one_client_too_many_is_told_so() {
+async fn client_over_the_connection_limit_gets_an_error() {
     let (served, mut first) = connect(Limits { connections_max: 1, ..Limits::default() }).await;
     exchange(&mut first, b"PING\r\n", "+PONG\r\n").await;
     let mut second = TcpStream::connect(served.address).await.unwrap();
     exchange(&mut second, b"", "-ERR max number of clients reached\r\n").await;
     drop(first);
-    // The place is free as soon as the server has noticed.
+    // The permit is released as soon as the server notices the disconnect.
     for attempt in 0.. {
         let mut third = TcpStream::connect(served.address).await.unwrap();
         let mut kind = [0];
@@ -298,7 +298,7 @@ async fn one_client_too_many_is_told_so() {
 }
 
 #[tokio::test]
-async fn of_concurrent_values_the_last_writer_s_is_shown_and_a_set_replaces_them_all() {
+async fn get_returns_the_newest_sibling_and_set_replaces_all_siblings() {
     let (served, mut connection) = connect(Limits::default()).await;
     let value = |text: &'static str, timestamp| Value {
         timestamp: Hlc(timestamp),
@@ -308,7 +308,7 @@ async fn of_concurrent_values_the_last_writer_s_is_shown_and_a_set_replaces_them
     served.store.put_blind(b"a", value("later", 20), 8);
     served.store.put_blind(b"a", value("earlier", 10), 9);
     exchange(&mut connection, b"GET a\r\n", "$5\r\nlater\r\n").await;
-    // A delete that is later still wins over both.
+    // An even later delete wins over both.
     served.store.put_blind(b"a", Value { payload: Payload::Tombstone, ..value("", 30) }, 10);
     exchange(&mut connection, b"GET a\r\nEXISTS a\r\n", "$-1\r\n:0\r\n").await;
     assert_eq!(served.store.object(b"a").sibling_count(), 3);
@@ -317,7 +317,7 @@ async fn of_concurrent_values_the_last_writer_s_is_shown_and_a_set_replaces_them
 }
 
 #[tokio::test]
-async fn the_cluster_as_redis_cluster_clients_read_it() {
+async fn cluster_commands_present_the_ring_as_redis_cluster() {
     let (served, mut connection) = connect(Limits::default()).await;
     let one = "0000000000000000000000000000000100000000";
     let two = "0000000000000000000000000000000200000000";
@@ -334,7 +334,7 @@ async fn the_cluster_as_redis_cluster_clients_read_it() {
     exchange(&mut connection, b"CLUSTER KEYSLOT foo{bar}baz\r\n", ":5061\r\n").await;
     exchange(&mut connection, b"CLUSTER INFO\r\n", "$201\r\ncluster_state:ok\r\ncluster_slots_assigned:16384\r\n")
         .await;
-    // A member that cannot be reached leads no slots, and follows in none.
+    // An unreachable member is listed neither as a master nor as a replica.
     *served.store.unreachable.lock().unwrap() = vec!["demo-0".into()];
     let mut connection = TcpStream::connect(served.address).await.unwrap();
     let expected =
@@ -346,7 +346,7 @@ async fn the_cluster_as_redis_cluster_clients_read_it() {
 }
 
 #[tokio::test]
-async fn with_a_file_of_users_nobody_gets_in_without_a_password() {
+async fn acl_file_enforces_authentication_and_permissions() {
     let (_directory, limits) = acl_file("user app on >secret ~app:* +@all\nuser reader on >look allkeys +@read\n");
     let (served, mut connection) = connect(limits).await;
     const NOAUTH: &str = "-NOAUTH Authentication required.\r\n";
@@ -368,7 +368,7 @@ async fn with_a_file_of_users_nobody_gets_in_without_a_password() {
 }
 
 #[tokio::test]
-async fn who_has_not_said_who_they_are_can_send_little() {
+async fn unauthenticated_clients_can_send_only_small_requests() {
     let (_directory, limits) = acl_file("user app on >secret allkeys +@all\n");
     let (served, mut connection) = connect(limits).await;
     let expected = "-ERR Protocol error: unauthenticated multibulk length\r\n";
@@ -386,7 +386,7 @@ async fn who_has_not_said_who_they_are_can_send_little() {
 }
 
 #[tokio::test]
-async fn who_does_not_say_who_they_are_is_ended_and_who_has_may_be_idle() {
+async fn idle_timeout_closes_only_unauthenticated_clients() {
     let (_directory, mut limits) = acl_file("user app on >secret allkeys +@all\n");
     limits.stalled_client_timeout = Duration::from_millis(300);
     let (served, mut silent) = connect(limits).await;
@@ -408,7 +408,7 @@ async fn who_does_not_say_who_they_are_is_ended_and_who_has_may_be_idle() {
 }
 
 #[tokio::test]
-async fn a_request_that_drips_in_ends_the_connection() {
+async fn request_that_trickles_in_times_out() {
     let limits = Limits { stalled_client_timeout: Duration::from_millis(300), ..Limits::default() };
     let (_served, mut connection) = connect(limits).await;
     exchange(&mut connection, b"PING\r\n", "+PONG\r\n").await;
@@ -427,7 +427,7 @@ async fn a_request_that_drips_in_ends_the_connection() {
 }
 
 #[tokio::test]
-async fn a_request_that_takes_long_but_comes_in_is_carried_out() {
+async fn slow_request_that_makes_progress_is_executed() {
     let limits = Limits { stalled_client_timeout: Duration::from_secs(2), ..Limits::default() };
     let (_served, mut connection) = connect(limits).await;
     connection.write_all(b"*3\r\n$3\r\nSET\r\n$1\r\na\r\n$600000\r\n").await.unwrap();
@@ -439,7 +439,7 @@ async fn a_request_that_takes_long_but_comes_in_is_carried_out() {
 }
 
 #[tokio::test]
-async fn who_does_not_take_replies_is_ended() {
+async fn client_that_does_not_read_replies_times_out() {
     let limits = Limits {
         stalled_client_timeout: Duration::from_millis(300),
         connection_reply_bytes_max: 4 << 20,
@@ -462,7 +462,7 @@ async fn who_does_not_take_replies_is_ended() {
         }
         assert!(attempt < 50, "it is still there: {list}");
     }
-    // It was not slow, it took nothing: the rest of what was due is gone with it.
+    // The client read nothing at all, so its outstanding replies were dropped with the connection.
     let mut taken = 0;
     let mut buffer = vec![0; 1 << 16];
     while let Ok(bytes @ 1..) = deaf.read(&mut buffer).await {
@@ -472,7 +472,7 @@ async fn who_does_not_take_replies_is_ended() {
 }
 
 #[tokio::test]
-async fn a_changed_file_of_users_is_read_and_a_damaged_one_is_not() {
+async fn changed_acl_file_is_reloaded_unless_it_is_invalid() {
     let (directory, limits) = acl_file("user app on >old allkeys +@all\n");
     let (_served, mut connection) = connect(limits).await;
     let path = directory.path().join("users.acl");
@@ -489,7 +489,7 @@ async fn a_changed_file_of_users_is_read_and_a_damaged_one_is_not() {
 }
 
 #[tokio::test]
-async fn annulus_tells_what_redis_has_no_command_for() {
+async fn annulus_command_reports_siblings_consistency_and_placement() {
     let (served, mut connection) = connect(Limits::default()).await;
     let value = |text: &'static str, timestamp: u64| Value {
         timestamp: Hlc::from_wall(timestamp),
@@ -525,7 +525,7 @@ async fn annulus_tells_what_redis_has_no_command_for() {
 }
 
 #[tokio::test]
-async fn everything_is_deleted() {
+async fn flushall_deletes_all_keys() {
     let (_served, mut connection) = connect(Limits::default()).await;
     exchange(&mut connection, b"SET a 1\r\nSADD b 1\r\nFLUSHALL\r\n", "+OK\r\n:1\r\n+OK\r\n").await;
     exchange(&mut connection, b"DBSIZE\r\nEXISTS a b\r\n", ":0\r\n:0\r\n").await;

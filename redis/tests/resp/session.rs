@@ -1,4 +1,4 @@
-//! What a connection has agreed and begun: what is sent behind something finds that done, and nothing that was given up.
+//! Session state: later commands see the effects of earlier ones, but not those of aborted ones.
 
 use crate::memory::{connect, exchange, patient};
 use annulus_redis::config::{CrossSlotTransactions, Limits, RedisSettings};
@@ -8,7 +8,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 #[tokio::test]
-async fn a_script_keeps_its_place_among_commands_on_keys_that_it_does_not_name() {
+async fn script_is_ordered_with_commands_on_its_undeclared_keys() {
     let (served, mut connection) = connect(Limits::default()).await;
     served.store.delay_ms.store(20, SeqCst);
     let request = b"EVAL \"redis.call('SET', 'b', 1)\" 1 a\r\nGET b\r\n";
@@ -18,7 +18,7 @@ async fn a_script_keeps_its_place_among_commands_on_keys_that_it_does_not_name()
 }
 
 #[tokio::test]
-async fn a_transaction_that_does_not_take_place_changes_nothing_of_its_connection() {
+async fn aborted_transaction_does_not_change_the_session() {
     let redis =
         RedisSettings { cross_slot_transactions: Some(CrossSlotTransactions::Refuse), ..Default::default() };
     let (served, mut connection) = connect(Limits { redis, ..Limits::default() }).await;
@@ -32,7 +32,7 @@ async fn a_transaction_that_does_not_take_place_changes_nothing_of_its_connectio
     let request = b"MULTI\r\nSELECT 5\r\nMSET a 1 b 1\r\nEXEC\r\n";
     exchange(&mut connection, request, "+OK\r\n+QUEUED\r\n+QUEUED\r\n-CROSSSLOT").await;
     let (_served, mut connection) = connect(Limits::default()).await;
-    // One that does changes it for what is behind it, in the same write, too.
+    // A committed transaction changes the session for later commands, even in the same pipeline.
     let request =
         b"SET z 0\r\nMULTI\r\nGET z\r\nSELECT 5\r\nSET z 5\r\nPING\r\nEXEC\r\nGET z\r\nSELECT 0\r\nGET z\r\n";
     let queued = "+QUEUED\r\n".repeat(4);
@@ -40,7 +40,7 @@ async fn a_transaction_that_does_not_take_place_changes_nothing_of_its_connectio
     exchange(&mut connection, request, &format!("+OK\r\n+OK\r\n{queued}{replies}")).await;
 }
 
-/// With the third version of the protocol, in which messages are no replies.
+/// Switches to RESP3, in which push messages are distinct from replies.
 async fn speak_resp3(connection: &mut TcpStream) {
     connection.write_all(b"HELLO 3\r\nPING\r\n").await.unwrap();
     let mut reply = Vec::new();
@@ -52,16 +52,16 @@ async fn speak_resp3(connection: &mut TcpStream) {
 const FORGET_A: &str = ">2\r\n$10\r\ninvalidate\r\n*1\r\n$1\r\na\r\n";
 
 #[tokio::test]
-async fn a_client_that_asks_for_tracking_again_is_told_of_what_it_has_read_before() {
+async fn enabling_tracking_again_still_invalidates_earlier_reads() {
     let (_served, mut connection) = connect(Limits::default()).await;
     speak_resp3(&mut connection).await;
     let request = b"CLIENT TRACKING ON\r\nGET a\r\nCLIENT TRACKING ON NOLOOP\r\n";
     exchange(&mut connection, request, &format!("+OK\r\n_\r\n+OK\r\n{FORGET_A}")).await;
 }
 
-/// Messages that wait for the client to be told that it listens, when it wants them no more.
+/// The client unsubscribes while messages are held back for the confirmation of its subscription.
 #[tokio::test]
-async fn no_message_comes_behind_the_end_of_its_subscription() {
+async fn no_message_is_delivered_after_unsubscribing() {
     let subscribed = |word: &str, channel: &str, count: u8| {
         format!("*3\r\n${}\r\n{word}\r\n$1\r\n{channel}\r\n:{count}\r\n", word.len())
     };
@@ -94,7 +94,7 @@ async fn no_message_comes_behind_the_end_of_its_subscription() {
 }
 
 #[tokio::test]
-async fn with_resp3_a_connection_is_told_what_to_forget_without_a_subscription() {
+async fn resp3_connection_gets_redirected_invalidations_without_subscribing() {
     let (served, mut told) = connect(Limits::default()).await;
     speak_resp3(&mut told).await;
     let mut connection = TcpStream::connect(served.address).await.unwrap();
@@ -104,7 +104,7 @@ async fn with_resp3_a_connection_is_told_what_to_forget_without_a_subscription()
 }
 
 #[tokio::test]
-async fn a_transaction_tells_how_many_have_got_its_messages() {
+async fn publish_in_a_transaction_returns_the_number_of_receivers() {
     let (served, mut connection) = connect(Limits::default()).await;
     let mut listener = TcpStream::connect(served.address).await.unwrap();
     exchange(&mut listener, b"SUBSCRIBE news\r\n", "*3\r\n$9\r\nsubscribe\r\n$4\r\nnews\r\n:1\r\n").await;
@@ -115,7 +115,7 @@ async fn a_transaction_tells_how_many_have_got_its_messages() {
 }
 
 #[tokio::test]
-async fn who_keeps_copies_of_any_key_is_answered_once_the_store_knows() {
+async fn tracking_bcast_replies_after_announcement() {
     let (served, mut connection) = connect(Limits::default()).await;
     speak_resp3(&mut connection).await;
     served.store.delay_ms.store(50, SeqCst);

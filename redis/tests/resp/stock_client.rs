@@ -1,4 +1,4 @@
-//! The `redis` crate as a client that knows nothing of Annulus.
+//! Tests with the `redis` crate, a standard client that knows nothing about Annulus.
 
 use crate::memory::{Memory, Served, patient, serve};
 use annulus_redis::config::Limits;
@@ -14,7 +14,7 @@ async fn connect(protocol: &str) -> (Served, MultiplexedConnection) {
 }
 
 #[tokio::test]
-async fn both_versions_of_the_protocol() {
+async fn standard_client_works_with_resp2_and_resp3() {
     for protocol in ["resp2", "resp3"] {
         let (_served, mut connection) = connect(protocol).await;
         let () = connection.set("a", "1").await.unwrap();
@@ -39,7 +39,7 @@ async fn both_versions_of_the_protocol() {
 }
 
 #[tokio::test]
-async fn binary_keys_and_values_of_megabytes() {
+async fn binary_keys_and_large_values_round_trip() {
     let (_served, mut connection) = connect("resp2").await;
     let key: Vec<u8> = (0..=255).collect();
     let value: Vec<u8> = (0..5_000_000u32).map(|byte| (byte % 251) as u8).collect();
@@ -50,7 +50,7 @@ async fn binary_keys_and_values_of_megabytes() {
 }
 
 #[tokio::test]
-async fn scan_returns_every_key_that_is_there_all_along() {
+async fn scan_returns_every_key_that_exists_throughout() {
     let (_served, mut connection) = connect("resp2").await;
     let there: BTreeSet<String> = (0..2000).map(|key| format!("there:{key}")).collect();
     for key in &there {
@@ -65,7 +65,7 @@ async fn scan_returns_every_key_that_is_there_all_along() {
             let (next, keys): (String, Vec<String>) = scan.query_async(&mut connection).await.unwrap();
             found.extend(keys);
             calls += 1;
-            // Keys come and go meanwhile.
+            // Add and delete other keys during the scan.
             let () = connection.set(format!("new:{count}:{calls}"), 1).await.unwrap();
             let _: i64 = connection.del(format!("new:{count}:{}", calls - 3)).await.unwrap();
             if next == "0" {
@@ -105,7 +105,7 @@ async fn an_empty_cluster_is_scanned_in_few_calls() {
 }
 
 #[tokio::test]
-async fn deleted_keys_do_not_count_among_those_that_a_scan_looks_for() {
+async fn deleted_keys_do_not_count_towards_scan_count() {
     let (_served, mut connection) = connect("resp2").await;
     for key in 0..400 {
         let () = connection.set(key, 1).await.unwrap();
@@ -119,7 +119,7 @@ async fn deleted_keys_do_not_count_among_those_that_a_scan_looks_for() {
 }
 
 #[tokio::test]
-async fn keys_that_do_not_match_cost_a_scan_no_calls() {
+async fn non_matching_keys_do_not_add_scan_calls() {
     let (_served, mut connection) = connect("resp2").await;
     for key in 0..400 {
         let () = connection.set(key, 1).await.unwrap();
@@ -131,7 +131,7 @@ async fn keys_that_do_not_match_cost_a_scan_no_calls() {
 }
 
 #[tokio::test]
-async fn clients_are_listed_and_can_be_ended() {
+async fn clients_can_be_listed_and_killed() {
     let (served, mut connection) = connect("resp2").await;
     let () = redis::cmd("CLIENT").arg("SETNAME").arg("first").query_async(&mut connection).await.unwrap();
     let client = redis::Client::open(format!("redis://{}/", served.address)).unwrap();

@@ -6,7 +6,7 @@ use redis::{FromRedisValue, RedisResult, Value};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 
-/// With the rules that the operator adds for a namespace with a `keyPrefix`.
+/// These users have the rules that the operator adds for a namespace with a `keyPrefix`.
 const USERS: &str = "user admin on >secret ~* &* +@all\n\
     user shop on >secret ~shop:* &shop:* +@all -@admin -flushall -flushdb -function -script|flush\n\
     user ads on >secret ~ads:* &ads:* +@all -@admin -flushall -flushdb -function -script|flush\n";

@@ -33,7 +33,7 @@ async fn run(connection: &mut MultiplexedConnection, line: &str) -> RedisResult<
     command.arg(words.collect::<Vec<_>>()).query_async(connection).await
 }
 
-/// How often each element is in some list.
+/// Counts how often each element occurs across all lists.
 async fn elements(connection: &mut MultiplexedConnection) -> BTreeMap<String, usize> {
     let mut found = BTreeMap::new();
     for key in connection.keys::<_, Vec<String>>("*").await.unwrap() {
@@ -44,8 +44,8 @@ async fn elements(connection: &mut MultiplexedConnection) -> BTreeMap<String, us
     found
 }
 
-/// Two clients fill a queue while a third takes it away again and again, by a command with the name of the queue and a new one. Returns
-/// how often each answered element was found, and how many attempts have failed.
+/// Two clients push to a queue while a third repeatedly moves its contents to a new key, with the command that `take` builds.
+/// Returns how often each acknowledged element was found, and how many moves failed.
 async fn taken_while_it_is_filled(level: u32, take: impl Fn(u32) -> redis::Cmd) -> (Vec<usize>, usize) {
     let (served, mut connection) = served(level).await;
     served.store.delay_ms.store(1, SeqCst);
@@ -75,7 +75,7 @@ async fn taken_while_it_is_filled(level: u32, take: impl Fn(u32) -> redis::Cmd) 
 }
 
 #[tokio::test]
-async fn a_queue_that_is_renamed_while_it_is_filled_loses_nothing() {
+async fn renaming_a_queue_during_pushes_loses_nothing() {
     for level in [LEVEL_FIRST, LEVEL_NOTES] {
         let rename = |number| {
             let mut rename = cmd("RENAME");
@@ -88,8 +88,8 @@ async fn a_queue_that_is_renamed_while_it_is_filled_loses_nothing() {
     }
 }
 
-/// A script cannot be undone where others have gone on with what it wrote. So an element may be there twice if it has failed, but never
-/// nowhere.
+/// A script's writes cannot be rolled back once other clients have built on them. So after a failed script an element may be
+/// duplicated, but it is never lost.
 #[tokio::test]
 async fn a_script_that_empties_a_queue_loses_nothing() {
     const TAKE: &str = "local all = redis.call('LRANGE', KEYS[1], 0, -1)
@@ -105,7 +105,7 @@ async fn a_script_that_empties_a_queue_loses_nothing() {
 }
 
 #[tokio::test]
-async fn a_script_that_is_stored_in_part_says_so() {
+async fn partly_stored_script_reports_an_uncertain_outcome() {
     let (served, mut connection) = served(LEVEL_NOTES).await;
     served.store.read_only.lock().unwrap().insert(slot(b"b"));
     for (keys, code) in [(["b", "a"], "CLUSTERDOWN"), (["a", "b"], "UNCERTAIN")] {
@@ -116,7 +116,7 @@ async fn a_script_that_is_stored_in_part_says_so() {
     assert_eq!(seen(&mut connection, &["GET a", "GET b"]).await, ["1", ""]);
 }
 
-/// The next transaction in the slot of a key waits until it is told to go on.
+/// Pauses the next transaction on the slot of `key` until the returned sender fires.
 fn hold_up(store: &Memory, key: &str) -> oneshot::Sender<()> {
     let (go_on, going_on) = oneshot::channel();
     *store.held_up.lock().unwrap() = Some((slot(key.as_bytes()), going_on));
@@ -129,8 +129,8 @@ async fn until_held_up(store: &Memory) {
     }
 }
 
-/// Runs a script that does something to `a` if `b` holds 1. Once that is stored, and before `b` is, something else happens and `b` is
-/// changed: so the script runs again, and does nothing.
+/// Runs a script that applies `call` to `a` if `b` is 1. After the write to `a` is stored, and before that to `b`, it runs
+/// `meanwhile` and changes `b`. The script therefore runs again, and this time does nothing.
 async fn taken_back(
     (served, connection): &mut (Served, MultiplexedConnection),
     call: &str,
@@ -151,7 +151,7 @@ async fn taken_back(
 }
 
 #[tokio::test]
-async fn a_script_takes_back_only_what_nobody_has_written_since() {
+async fn script_rolls_back_only_keys_that_were_not_written_since() {
     for level in [LEVEL_FIRST, LEVEL_NOTES] {
         for (call, meanwhile, after) in [
             ("'SET', 'a', 'new'", &[][..], "old"),
@@ -169,9 +169,9 @@ async fn a_script_takes_back_only_what_nobody_has_written_since() {
     }
 }
 
-/// The first correction is about another key of the slot.
+/// The first correction affects another key in the same slot.
 #[tokio::test]
-async fn a_second_correction_takes_back_nothing_that_others_wrote_before_the_first() {
+async fn second_correction_preserves_writes_made_before_the_first() {
     const COPY: &str = "local b = redis.call('GET', 'b')
         if b ~= '3' then redis.call('MSET', 'a', 'new', '{a}copy', b) redis.call('SET', 'b', 0) end";
     let (served, mut connection) = served(LEVEL_NOTES).await;
@@ -192,9 +192,9 @@ async fn a_second_correction_takes_back_nothing_that_others_wrote_before_the_fir
     assert!(ended.is_err());
 }
 
-/// Pages that no key names are deleted at any time.
+/// Pages that no key refers to can be deleted at any time.
 #[tokio::test]
-async fn a_script_does_not_bring_back_a_collection_without_its_pages() {
+async fn rollback_does_not_restore_a_collection_without_its_pages() {
     let mut both = served(LEVEL_NOTES).await;
     both.1.rpush::<_, _, ()>("a", (0..5000).collect::<Vec<u32>>()).await.unwrap();
     let sweep = async |store: &Memory, _: &mut MultiplexedConnection| {
@@ -207,9 +207,9 @@ async fn a_script_does_not_bring_back_a_collection_without_its_pages() {
     assert!(ended.unwrap_err().to_string().contains("some hash slots is stored"));
 }
 
-/// The clock of the node that was asked is set back while the name is on its way, as if another node with a slower one went on.
+/// The coordinating node's clock is set back during the rename, as if another node with a slower clock completed it.
 #[tokio::test]
-async fn a_name_that_another_node_gives_undoes_no_write_whatever_its_clock_says() {
+async fn rename_completed_by_another_node_undoes_no_write_despite_clock_skew() {
     for (before, meanwhile, after) in [
         ("SET b earlier", "SET b later", ["moved", "later"]),
         ("SET b earlier", "DEL b", ["moved", ""]),
@@ -231,9 +231,9 @@ async fn a_name_that_another_node_gives_undoes_no_write_whatever_its_clock_says(
     }
 }
 
-/// The same if the node that was asked goes on itself, once its client may have given up.
+/// Here the clock is set back while the coordinating node completes the rename itself, after its client may have timed out.
 #[tokio::test]
-async fn a_name_that_is_given_late_undoes_no_write_whatever_the_clock_said() {
+async fn delayed_rename_undoes_no_write_despite_clock_skew() {
     let (served, mut connection) = served(LEVEL_NOTES).await;
     run(&mut connection, "SET a moved").await.unwrap();
     served.store.ahead_ms.store(50_000, SeqCst);
@@ -254,7 +254,7 @@ fn notes(store: &Memory) -> Vec<Bytes> {
     store.keys().into_iter().filter(is_note).collect()
 }
 
-/// What is there for clients, as a reply to each of some lines.
+/// Runs each command, and returns the replies as text.
 async fn seen(connection: &mut MultiplexedConnection, lines: &[&str]) -> Vec<String> {
     let mut seen = Vec::new();
     for line in lines {
@@ -272,9 +272,9 @@ async fn seen(connection: &mut MultiplexedConnection, lines: &[&str]) -> Vec<Str
     seen
 }
 
-/// Nothing can be written in the slot of `b` when something is to be moved there from `a`.
+/// The slot of `b` rejects writes when data is moved there from `a`.
 #[tokio::test]
-async fn what_cannot_arrive_yet_arrives_later() {
+async fn move_to_an_unavailable_slot_completes_later() {
     for level in [LEVEL_FIRST, LEVEL_NOTES] {
         for (moves, look, before, after) in [
             ("LMOVE a b LEFT RIGHT", "LRANGE", ["1 2 3", "x"], ["2 3", "x 1"]),
@@ -299,7 +299,7 @@ async fn what_cannot_arrive_yet_arrives_later() {
             let across_slots = AcrossSlots::new(Arc::new(served.store.clone()));
             let notes_left = notes(&served.store);
             assert_eq!(notes_left.len(), 1, "{moves}");
-            // Two nodes may find it.
+            // Two nodes may find the intent record and complete the move concurrently.
             let (one, other) =
                 tokio::join!(across_slots.end_transfer(&notes_left[0]), across_slots.end_transfer(&notes_left[0]));
             assert_eq!((one, other), (Ok(()), Ok(())));
@@ -312,7 +312,7 @@ async fn what_cannot_arrive_yet_arrives_later() {
 }
 
 #[tokio::test]
-async fn what_cannot_be_put_there_goes_back() {
+async fn move_is_rolled_back_if_the_destination_rejects_it() {
     for level in [LEVEL_FIRST, LEVEL_NOTES] {
         for (moves, meanwhile, after) in [
             ("LMOVE a b LEFT RIGHT", "SET b x", "1 2 3"),
@@ -330,7 +330,7 @@ async fn what_cannot_be_put_there_goes_back() {
             across_slots.end_transfer(&notes(&served.store)[0]).await.unwrap();
             assert_eq!(seen(&mut connection, &["LRANGE a 0 -1", "GET b"]).await, [after, "x"], "{moves}");
         }
-        // Its place is taken, too.
+        // The source key has been reused too.
         let (served, mut connection) = served(level).await;
         run(&mut connection, "RPUSH a 1 2 3").await.unwrap();
         served.store.read_only.lock().unwrap().insert(slot(b"b"));
@@ -344,7 +344,7 @@ async fn what_cannot_be_put_there_goes_back() {
     }
 }
 
-/// The lists and sets that the backup of this number has of the slot of `a`.
+/// Returns the lists and sets in the slot of `a`, as the backup with this number sees them.
 fn in_backup(store: &Memory, number: Option<u64>) -> Vec<String> {
     let mut keys: Vec<Bytes> = store.keys().into_iter().filter(|key| slot(key) == slot(b"a")).collect();
     let (mut taken, mut items) = (Taken::new(number), Items::new(store.now_ms()));
@@ -362,7 +362,7 @@ fn in_backup(store: &Memory, number: Option<u64>) -> Vec<String> {
     found.into_iter().map(text).collect()
 }
 
-/// Carries out commands, each with the steps that are taken behind the client's back.
+/// Executes commands one by one, and waits for the background steps of each.
 async fn run_whole(store: &Memory, connection: &mut MultiplexedConnection, lines: &[&str]) {
     for line in lines {
         run(connection, line).await.unwrap();
@@ -374,7 +374,7 @@ async fn run_whole(store: &Memory, connection: &mut MultiplexedConnection, lines
 }
 
 #[tokio::test]
-async fn a_backup_has_what_was_moved_meanwhile_where_it_was() {
+async fn backup_has_concurrently_moved_data_at_its_source() {
     const POP: &str = "LMOVE a b LEFT LEFT";
     for level in [LEVEL_FIRST, LEVEL_NOTES] {
         for (lines, expected) in [
@@ -393,7 +393,7 @@ async fn a_backup_has_what_was_moved_meanwhile_where_it_was() {
 }
 
 #[tokio::test]
-async fn it_is_kept_until_the_backups_that_were_under_way_have_ended_or_are_silent() {
+async fn moved_data_is_retained_until_running_backups_end_or_time_out() {
     let (served, mut connection) = served(LEVEL_NOTES).await;
     let store = &served.store;
     let first = Backups::begin(store).await.unwrap();
@@ -419,9 +419,9 @@ async fn it_is_kept_until_the_backups_that_were_under_way_have_ended_or_are_sile
     assert!(notes(store).is_empty() && !store.keys().iter().any(is_left));
 }
 
-/// A node has found a note and then stands still, while another one ends the move.
+/// A node finds an intent record and then stalls, while another node completes the move.
 #[tokio::test]
-async fn what_is_kept_for_a_backup_does_not_arrive_again() {
+async fn move_retained_for_a_backup_is_not_applied_twice() {
     let (served, mut connection) = served(LEVEL_NOTES).await;
     let store = &served.store;
     Backups::begin(store).await.unwrap();
@@ -442,7 +442,7 @@ async fn what_is_kept_for_a_backup_does_not_arrive_again() {
 }
 
 #[tokio::test]
-async fn what_is_on_its_way_is_no_key_and_goes_with_all_others() {
+async fn data_in_transit_is_hidden_from_clients_and_removed_by_flushall() {
     let (served, mut connection) = served(LEVEL_NOTES).await;
     run(&mut connection, "RPUSH a 1 2 3").await.unwrap();
     served.store.read_only.lock().unwrap().insert(slot(b"b"));
@@ -467,7 +467,7 @@ async fn a_large_collection_is_moved_whole() {
         assert!(!connection.exists::<_, bool>(from).await.unwrap());
         assert!(connection.lrange::<_, Vec<String>>(to, 0, -1).await.unwrap() == expected);
     }
-    // The last steps are taken behind the client's back.
+    // The last steps run in the background.
     while !notes(&served.store).is_empty() {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
