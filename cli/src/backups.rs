@@ -1,4 +1,5 @@
-//! Backups and restores. The operator carries them out: it is asked by an annotation of the resource, and answers in its status.
+//! The backup and restore commands. They send a request to the operator in an annotation of the resource, and read the result
+//! from its status.
 
 use crate::cluster::Source;
 use anyhow::{Context, bail, ensure};
@@ -8,13 +9,13 @@ use serde_json::{Value, json};
 use std::fmt::Write;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-/// The annotation by which the operator is asked.
+/// The annotation that carries a request to the operator.
 const REQUEST: &str = "annulus.dev/request";
-/// An operator that runs takes a request up within seconds.
+/// Timeout for the operator to pick up a request. A running operator needs only seconds.
 const TAKEN_UP_WITHIN: Duration = Duration::from_secs(60);
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Has a backup made, and waits for its end.
+/// Requests a backup, and waits for it to finish.
 pub async fn backup(source: &Source, cluster: &str, name: Option<&str>) -> anyhow::Result<String> {
     let done = carry_out(source, cluster, &json!({"backup": {"name": name}})).await?;
     let left = Some(text(&done, "message")).filter(|left| !left.is_empty());
@@ -22,7 +23,7 @@ pub async fn backup(source: &Source, cluster: &str, name: Option<&str>) -> anyho
     Ok(format!("backup {} is complete: {}{left}", text(&done, "name"), amounts(&done)))
 }
 
-/// Lists the backups at a place, or where the cluster's own are.
+/// Lists the backups in the directory `at`, which defaults to the cluster's backup destination.
 pub async fn list(
     source: &Source,
     cluster: &str,
@@ -43,7 +44,7 @@ pub async fn list(
     Ok(table(&log))
 }
 
-/// Writes keys of a backup into the cluster, and waits for the end.
+/// Restores keys from a backup into the cluster, and waits for the restore to finish.
 pub async fn restore(
     source: &Source,
     cluster: &str,
@@ -54,7 +55,7 @@ pub async fn restore(
 ) -> anyhow::Result<String> {
     let mut restore = json!({"from": from, "secretName": secret_name, "keys": keys.unwrap_or("*")});
     if only_missing {
-        // An operator that does not know it refuses it.
+        // Sent only if set, because older operators reject unknown fields.
         restore["onlyMissing"] = json!(true);
     }
     let done = carry_out(source, cluster, &json!({"restore": restore})).await?;
@@ -64,12 +65,12 @@ pub async fn restore(
     };
     let (kept, skipped) =
         (others("kept", "were there and stay as they are"), others("skipped", "could not be restored"));
-    // Which one the latest was.
+    // Print the name of the backup that `latest` resolved to.
     let name = Some(text(&done, "name")).filter(|name| !name.is_empty()).unwrap_or_else(|| from.to_owned());
     Ok(format!("restored from {name}: {}{kept}{skipped}", amounts(&done)))
 }
 
-/// Asks the operator, and follows what it says until the end. Returns what came of it.
+/// Sends a request to the operator, and prints its progress until it finishes. Returns the final status of its Job.
 async fn carry_out(source: &Source, cluster: &str, command: &Value) -> anyhow::Result<Value> {
     let resource = source.resource(cluster).await?;
     ensure!(
@@ -111,20 +112,20 @@ async fn carry_out(source: &Source, cluster: &str, command: &Value) -> anyhow::R
     }
 }
 
-/// The Job of a request that has not ended.
+/// Returns the Job of the previous request, if it is still in progress.
 fn under_way(resource: &DynamicObject) -> Option<String> {
     let job = &resource.data["status"]["request"]["job"];
     let runs = matches!(job["phase"].as_str(), Some("Waiting" | "Running"));
     runs.then(|| format!("job/{}", text(job, "job")))
 }
 
-/// What the resource asks for now.
+/// Returns the ID of the request that is currently in the annotation.
 fn request_id(resource: &DynamicObject) -> Option<String> {
     let request = resource.metadata.annotations.as_ref()?.get(REQUEST)?;
     Some(serde_json::from_str::<Value>(request).ok()?["id"].as_str()?.to_owned())
 }
 
-/// How far a Job is, on a line.
+/// Formats the progress of a Job as one line.
 pub fn progress(job: &Value) -> String {
     let (phase, message) = (text(job, "phase"), text(job, "message"));
     let keys = job["keys"].as_i64().map(|keys| match job["keysTotal"].as_i64() {
@@ -144,7 +145,7 @@ fn text(value: &Value, name: &str) -> String {
     value[name].as_str().unwrap_or_default().to_owned()
 }
 
-/// The backups that a log lists, a line for each. It has other lines as well.
+/// Formats the backups in a pod's log as a table. Each backup is a JSON line, and other lines are ignored.
 fn table(log: &str) -> String {
     let backups = log.lines().filter(|line| line.starts_with('{'));
     let backups: Vec<Value> = backups.filter_map(|line| serde_json::from_str(line).ok()).collect();
@@ -170,7 +171,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_list_is_found_among_the_lines_of_a_log() {
+    fn backup_table_ignores_other_log_lines() {
         let log = "2026-01-02 INFO reads s3://backups/demo\n\
                    {\"name\":\"before-2.0\",\"finishedAt\":\"2026-01-02T03:00:00Z\",\"keys\":7,\"bytes\":70}\n\
                    {\"name\":\"2026-01-01\",\"afterLoss\":true}\n";
@@ -188,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn a_job_under_way_is_told_and_not_disturbed() {
+    fn running_job_is_detected_and_its_progress_formatted() {
         let resource = |phase: &str| {
             let job =
                 json!({"job": "demo-restore-1", "phase": phase, "keys": 3, "keysTotal": 9, "message": "slowly"});

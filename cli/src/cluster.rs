@@ -1,4 +1,4 @@
-//! Reading a cluster's resource and ring document.
+//! Access to a cluster's resource, events and ring document through the API server.
 
 use anyhow::Context;
 use dynamo::ring::{Ring, from_json};
@@ -8,28 +8,28 @@ use kube::config::{KubeConfigOptions, Kubeconfig};
 use kube::{Client, Config};
 use serde_json::json;
 
-/// Where clusters are read from.
+/// A connection to the API server, scoped to one namespace.
 pub struct Source {
     client: Client,
     namespace: String,
-    /// Of the kubeconfig, if it has any.
+    /// The kubeconfig context in use, if there is one.
     context: Option<String>,
 }
 
 /// An Event of a cluster.
 pub struct ClusterEvent {
-    /// When, as it was written.
+    /// Timestamp of the last occurrence.
     pub at: String,
     /// `Normal` or `Warning`.
     pub kind: String,
-    /// One word.
+    /// The reason code.
     pub reason: String,
-    /// The sentence.
+    /// The human-readable message.
     pub message: String,
 }
 
 impl Source {
-    /// Uses the caller's kubeconfig.
+    /// Connects with the caller's kubeconfig.
     pub async fn connect(namespace: Option<String>, context: Option<String>) -> anyhow::Result<Self> {
         let config = match &context {
             Some(_) => {
@@ -45,22 +45,22 @@ impl Source {
         Ok(Self { client: Client::try_from(config)?, namespace, context })
     }
 
-    /// A text whose commands are about this Kubernetes, wherever somebody pastes them.
+    /// Adds `--context` to the kubectl commands in `text`, so that they target this Kubernetes cluster wherever they are pasted.
     pub fn with_context(&self, text: &str) -> String {
         self.context.as_ref().map_or_else(|| text.to_owned(), |context| in_context(text, context))
     }
 
-    /// The API server.
+    /// Returns the API server client.
     pub fn client(&self) -> &Client {
         &self.client
     }
 
-    /// Where the cluster is.
+    /// Returns the cluster's namespace.
     pub fn namespace(&self) -> &str {
         &self.namespace
     }
 
-    /// Resources, untyped: this program follows no version of the operator.
+    /// Returns an untyped API for `KeyValueCluster`s, so that the plugin is not tied to a version of the operator.
     fn resources(&self) -> Api<DynamicObject> {
         let kind = GroupVersionKind::gvk("annulus.dev", "v1alpha1", "KeyValueCluster");
         Api::namespaced_with(self.client.clone(), &self.namespace, &ApiResource::from_gvk(&kind))
@@ -73,7 +73,7 @@ impl Source {
         written.map(drop).with_context(|| format!("annotating kvc/{name} in namespace {}", self.namespace))
     }
 
-    /// The resource.
+    /// Reads the `KeyValueCluster`.
     pub async fn resource(&self, name: &str) -> anyhow::Result<DynamicObject> {
         self.resources()
             .get(name)
@@ -81,7 +81,7 @@ impl Source {
             .with_context(|| format!("reading kvc/{name} in namespace {}", self.namespace))
     }
 
-    /// What was told about the resource, oldest first.
+    /// Returns the Events of the resource, oldest first.
     pub async fn events(&self, name: &str) -> anyhow::Result<Vec<ClusterEvent>> {
         let api: Api<Event> = Api::namespaced(self.client.clone(), &self.namespace);
         let fields = format!("involvedObject.kind=KeyValueCluster,involvedObject.name={name}");
@@ -103,7 +103,7 @@ impl Source {
         Ok(told)
     }
 
-    /// Where applications connect, and as whom.
+    /// Returns the connection URL of the default user, including its password.
     pub async fn url(&self, name: &str) -> anyhow::Result<String> {
         let api: Api<Secret> = Api::namespaced(self.client.clone(), &self.namespace);
         let name = format!("{name}-user");
@@ -114,7 +114,7 @@ impl Source {
         Ok(String::from_utf8(url.0)?)
     }
 
-    /// The published ring document.
+    /// Reads the published ring document.
     pub async fn ring(&self, name: &str) -> anyhow::Result<Ring> {
         let api: Api<ConfigMap> = Api::namespaced(self.client.clone(), &self.namespace);
         let name = format!("{name}-ring");
@@ -126,11 +126,11 @@ impl Source {
     }
 }
 
-/// Names a context in each command of a text.
+/// Adds `--context` to each kubectl command in `text`.
 fn in_context(text: &str, context: &str) -> String {
     let is_plain = context.chars().all(|c| c.is_ascii_alphanumeric() || "-_.:/@".contains(c));
     let context = if is_plain { context.to_owned() } else { format!("'{}'", context.replace('\'', r"'\''")) };
-    // A plugin takes flags only behind its name.
+    // kubectl passes flags to a plugin only if they follow the plugin's name.
     let text = text.replace("kubectl ", &format!("kubectl --context {context} "));
     text.replace(
         &format!("kubectl --context {context} annulus "),
@@ -143,7 +143,7 @@ mod tests {
     use super::in_context;
 
     #[test]
-    fn commands_name_the_context() {
+    fn context_is_added_to_each_kubectl_command() {
         let text = "run kubectl delete pod/demo-0, then kubectl annulus status demo";
         let expected =
             "run kubectl --context a@b delete pod/demo-0, then kubectl annulus --context a@b status demo";

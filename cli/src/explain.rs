@@ -1,4 +1,4 @@
-//! What a cluster is doing and why, in sentences. Pure.
+//! Explains in prose what a cluster is doing and why. Performs no I/O.
 
 use crate::backups;
 use crate::cluster::ClusterEvent;
@@ -8,10 +8,10 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 use std::fmt::Write;
 
-/// Newest events shown.
+/// Maximum number of recent events to show.
 const EVENTS_MAX: usize = 8;
 
-/// What is wanted, what is, what differs, and what each difference waits for.
+/// Describes the desired state, the actual state, their differences, and what the operator is waiting for.
 pub fn explain(resource: &DynamicObject, ring: Option<&Ring>, told: &[ClusterEvent]) -> String {
     let (spec, status) = (&resource.data["spec"], &resource.data["status"]);
     let name = resource.metadata.name.as_deref().unwrap_or("?");
@@ -37,12 +37,12 @@ pub fn explain(resource: &DynamicObject, ring: Option<&Ring>, told: &[ClusterEve
     for condition in status["conditions"].as_array().into_iter().flatten() {
         let (kind, holds) = (condition["type"].as_str().unwrap_or("?"), condition["status"] == "True");
         let is_well = match kind {
-            // It says what the phase and `Progressing` say.
+            // Never shown, because it only repeats the phase and `Progressing`.
             "Ready" => true,
-            // It holds also when a field of the spec has no effect any more.
+            // `Valid` is also true if the spec uses a deprecated field, which should be shown.
             "Valid" => holds && condition["reason"] != "FieldDeprecated",
             "Available" | "AuthRequired" | "CertificatesValid" | "UsersValid" => holds,
-            // It is false when everything is done, and also when a person has to act.
+            // `Progressing` is false both when there is nothing to do and when manual action is needed, so check the reason.
             "Progressing" => condition["reason"] == "Settled",
             _ => !holds,
         };
@@ -54,7 +54,7 @@ pub fn explain(resource: &DynamicObject, ring: Option<&Ring>, told: &[ClusterEve
     if !told.is_empty() {
         text.push_str("\n\nLately:");
         for ClusterEvent { at, kind, reason, message } in told.iter().rev().take(EVENTS_MAX).rev() {
-            // To the second.
+            // Truncate to whole seconds.
             let at = at.split_once('.').map_or_else(|| at.clone(), |(at, _)| format!("{at}Z"));
             let _ = write!(text, "\n  {at}  {kind:<7} {reason}: {message}");
         }
@@ -62,7 +62,7 @@ pub fn explain(resource: &DynamicObject, ring: Option<&Ring>, told: &[ClusterEve
     text
 }
 
-/// What a phase means.
+/// Returns the description of a phase.
 fn meaning(phase: &str) -> &'static str {
     match phase {
         "Running" => "everything is as the spec says",
@@ -103,7 +103,7 @@ fn counted(number: i64, what: &str) -> String {
     format!("{number} {what}{}", if number == 1 { "" } else { "s" })
 }
 
-/// How backups and restores are.
+/// Appends the state of backups and restores.
 fn jobs(text: &mut String, status: &Value) {
     let restore = &status["restore"];
     if restore["job"]["phase"].as_str().is_some_and(|phase| phase != "Succeeded") {
@@ -127,13 +127,13 @@ fn jobs(text: &mut String, status: &Value) {
     if !backup["running"].is_null() {
         let _ = write!(text, "\nBackup under way: {}.", backups::progress(&backup["running"]));
     }
-    // Times as Kubernetes writes them are in the order of their letters.
+    // Kubernetes timestamps (RFC 3339 in UTC) sort lexicographically.
     if at(failed) > at(done) {
         let _ = write!(text, "\nThe backup after it failed: {}", failed["message"].as_str().unwrap_or_default());
     }
 }
 
-/// Who is on the way in or out, and how many partitions are under way with each.
+/// Appends the members that are joining, leaving or moving data, with the number of partitions moving to and from each.
 fn members(text: &mut String, ring: &Ring) {
     let mut moving: BTreeMap<_, (usize, usize)> = BTreeMap::new();
     for placement in &ring.partitions {
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn what_waits_and_what_is_wrong_is_told_and_what_is_well_is_not() {
+    fn explain_shows_waits_and_problems_and_omits_healthy_conditions() {
         let status = json!({
             "phase": "Degraded", "observedGeneration": 4, "readyReplicas": 1, "waiting": ["demo-1 has not answered"],
             "conditions": [
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_person_has_to_mend_is_told() {
+    fn explain_shows_conditions_that_need_manual_action() {
         let conditions = |certificates: &str, reason: &str| {
             json!({"phase": "Updating", "observedGeneration": 4, "conditions": [
                 {"type": "Ready", "status": "False", "reason": "Updating", "message": "of Progressing"},
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn backups_are_told_and_the_failure_after_the_last_good_one() {
+    fn explain_shows_last_backup_and_only_a_later_failure() {
         let of = |failed: &str| {
             let backup = json!({
                 "lastSuccess": {"name": "monday", "finishedAt": "2026-01-05T03:01:00Z"},
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn a_spec_that_nobody_has_looked_at_is_told() {
+    fn explain_warns_about_unprocessed_spec() {
         let text = explain(&resource(json!({"phase": "Running", "observedGeneration": 3})), None, &[]);
         assert!(text.contains("has not processed the latest spec yet"), "{text}");
     }

@@ -1,14 +1,14 @@
-//! Confirming that data is lost, which a cluster says until then.
+//! The `confirm-loss` command. A cluster reports data loss until an administrator confirms it.
 
 use crate::cluster::Source;
 use anyhow::Context;
 use kube::api::DynamicObject;
 use serde_json::Value;
 
-/// The annotation that names the data that is given up, as incarnations of nodes.
+/// The annotation that lists the node incarnations whose data is abandoned.
 const GIVE_UP: &str = "annulus.dev/give-up";
 
-/// Confirms what the cluster says is lost.
+/// Confirms the data loss that the cluster reports.
 pub async fn confirm(source: &Source, cluster: &str) -> anyhow::Result<String> {
     let resource = source.resource(cluster).await?;
     let named = named(&resource).with_context(|| format!("kvc/{cluster} says of no data that it is lost"))?;
@@ -18,7 +18,7 @@ pub async fn confirm(source: &Source, cluster: &str) -> anyhow::Result<String> {
     Ok(format!("confirmed that the data which {} alone had is lost", nodes.join(", ")))
 }
 
-/// What the annotation has to be: what it names already, and what is lost. `None`: nothing is.
+/// Returns the new value of the annotation: its current entries plus the lost incarnations. Returns `None` if no data is lost.
 fn named(resource: &DynamicObject) -> Option<String> {
     let lost = resource.data["status"]["lostData"]["incarnations"].as_array()?;
     let before = resource.metadata.annotations.as_ref().and_then(|annotations| annotations.get(GIVE_UP));
@@ -37,7 +37,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn what_was_given_up_before_stays_so() {
+    fn confirming_a_loss_keeps_earlier_confirmations() {
         let resource = |annotations: Value, status: Value| -> DynamicObject {
             let metadata = json!({"name": "demo", "annotations": annotations});
             serde_json::from_value(

@@ -1,7 +1,7 @@
-//! `kubectl annulus`: what a cluster's ring looks like, what moves, and what waits; backups and restores.
+//! `kubectl annulus`: shows a cluster's status, ring and rebalancing, and runs backups and restores.
 //!
-//! Put on the PATH as `kubectl-annulus`, it is a kubectl plugin. It reads the resource and the ring document through the
-//! API server, with the caller's own rights.
+//! The binary is a kubectl plugin when it is on the PATH as `kubectl-annulus`. It reads the resource and the ring document
+//! through the API server, with the caller's own permissions.
 
 mod backups;
 mod cluster;
@@ -15,67 +15,67 @@ use cluster::Source;
 use std::io::{ErrorKind, IsTerminal, Write};
 use std::time::Duration;
 
-/// Shows Annulus clusters.
+/// Inspect, back up and restore Annulus clusters.
 #[derive(Parser)]
 #[command(name = "kubectl-annulus", bin_name = "kubectl annulus", version, about)]
 struct Arguments {
     #[command(subcommand)]
     command: Command,
-    /// Namespace of the cluster; the context's if absent.
+    /// Namespace of the cluster (default: the context's namespace).
     #[arg(short, long, global = true)]
     namespace: Option<String>,
-    /// Context of the kubeconfig; the current one if absent.
+    /// The kubeconfig context to use (default: the current context).
     #[arg(long, global = true)]
     context: Option<String>,
-    /// Show again every second, until interrupted.
+    /// Refresh the output every second, until interrupted.
     #[arg(short, long, global = true)]
     watch: bool,
 }
 
 #[derive(Subcommand)]
 enum Command {
-    /// How the cluster is, and what waits for what.
+    /// Show the cluster's status and what the operator is waiting for.
     Status {
         /// Name of the KeyValueCluster.
         name: String,
     },
-    /// The members and how many partitions each owns and holds.
+    /// Show the ring's members, and how many partitions each one owns and stores.
     Ring {
         /// Name of the KeyValueCluster.
         name: String,
     },
-    /// Partitions that move now, from which members to which.
+    /// Show the partitions that are moving, with their old and new replicas.
     Moves {
         /// Name of the KeyValueCluster.
         name: String,
     },
-    /// What the cluster is doing and why: what is wanted, what is, what each step waits for, what happened lately.
+    /// Explain what the cluster is doing and why: desired and actual state, pending steps, and recent events.
     Explain {
         /// Name of the KeyValueCluster.
         name: String,
     },
-    /// The URL with which applications connect, from the Secret that the operator created.
+    /// Print the connection URL for applications, from the Secret that the operator generated.
     Url {
         /// Name of the KeyValueCluster.
         name: String,
     },
-    /// Everything that support needs, to be redirected into a file: objects, ring, events and logs, without secrets.
+    /// Print a support bundle with objects, ring, events and logs, but no secrets. Redirect it to a file.
     Report {
         /// Name of the KeyValueCluster.
         name: String,
     },
-    /// Where a key lives: its slot, partition, preference list and fallbacks.
+    /// Show where a key is stored: its hash slot, partition, preference list and fallback nodes.
     Where {
         /// Name of the KeyValueCluster.
         name: String,
-        /// The key.
+        /// The key to locate.
         key: String,
     },
-    /// Make a backup now, and wait for its end.
+    /// Take a backup now, and wait for it to complete.
     Backup {
-        /// Name of the KeyValueCluster, whose spec.backup says where backups go.
+        /// Name of the KeyValueCluster. Its spec.backup sets the destination.
         name: String,
-        /// Name of the backup; the time if absent.
+        /// Backup name (default: the name of the backup's Job).
         #[arg(long = "name", value_name = "BACKUP")]
         backup: Option<String>,
     },
@@ -83,31 +83,33 @@ enum Command {
     Backups {
         /// Name of the KeyValueCluster.
         name: String,
-        /// Where they are, such as s3://BUCKET/FOLDER; as spec.backup.to says if absent.
+        /// Backup directory, such as s3://BUCKET/FOLDER (default: spec.backup.to).
         #[arg(long, value_name = "URL")]
         at: Option<String>,
-        /// Secret with credentials and endpoint for that place.
+        /// Secret with the credentials and endpoint for --at.
         #[arg(long, value_name = "SECRET", requires = "at")]
         secret_name: Option<String>,
     },
-    /// Bring keys of a backup back into a running cluster.
+    /// Restore keys from a backup into a running cluster.
     Restore {
         /// Name of the KeyValueCluster.
         name: String,
-        /// Name of one of the cluster's own backups, or a URL such as s3://BUCKET/FOLDER/NAME.
+        /// Backup to restore: the name of one of the cluster's backups, or a URL such as s3://BUCKET/FOLDER/NAME.
         #[arg(long, value_name = "BACKUP", default_value = "latest")]
         from: String,
-        /// Secret with credentials and endpoint for that URL.
+        /// Secret with the credentials and endpoint, if --from is a URL.
         #[arg(long, value_name = "SECRET")]
         secret_name: Option<String>,
-        /// Which keys, as a pattern of Redis, such as 'cart:*'. They replace what the cluster has under the same names.
+        /// Restore the keys that match this Redis glob pattern, such as 'cart:*'. Existing keys are overwritten, unless
+        /// --only-missing is set.
         #[arg(long, value_name = "PATTERN", required_unless_present = "only_missing")]
         keys: Option<String>,
-        /// Only keys that the cluster does not have, so that nothing is replaced. Keys that were deleted since the backup come back.
+        /// Restore only keys that the cluster does not have, so that nothing is overwritten. This includes keys deleted since the
+        /// backup.
         #[arg(long)]
         only_missing: bool,
     },
-    /// Confirm that data of which all copies were lost is lost, once it is restored or given up.
+    /// Acknowledge data loss and clear the DataLost condition, after you have restored the data or accepted its loss.
     ConfirmLoss {
         /// Name of the KeyValueCluster.
         name: String,
@@ -121,7 +123,7 @@ async fn main() -> anyhow::Result<()> {
     let mut shown = String::new();
     loop {
         let text = match &arguments.command {
-            // These do something, once.
+            // These commands run only once, even with `--watch`.
             Command::Backup { name, backup } => {
                 print(&backups::backup(&source, name, backup.as_deref()).await?)?;
                 return Ok(());
@@ -144,7 +146,7 @@ async fn main() -> anyhow::Result<()> {
             Command::Moves { name } => show::moves(&source.ring(name).await?),
             Command::Explain { name } => {
                 let (resource, told) = (source.resource(name).await?, source.events(name).await?);
-                // There may be none yet; that is among what is explained.
+                // The ring may not exist yet, which the explanation then says.
                 source.with_context(&explain::explain(&resource, source.ring(name).await.ok().as_ref(), &told))
             }
             Command::Url { name } => source.url(name).await?,
@@ -152,7 +154,7 @@ async fn main() -> anyhow::Result<()> {
             Command::Where { name, key } => show::whereabouts(source.ring(name).await?, key)?,
         };
         if text != shown {
-            // On a terminal in the place of what was shown before; a file is to have it all.
+            // On a terminal, replace the previous output. If the output is redirected, append to it.
             let over = if arguments.watch && std::io::stdout().is_terminal() { "\x1b[H\x1b[2J" } else { "" };
             print(&format!("{over}{text}"))?;
             shown = text;
@@ -164,7 +166,7 @@ async fn main() -> anyhow::Result<()> {
     }
 }
 
-/// Prints a text. The program ends when nobody reads on, as `head` does not.
+/// Prints a line. Exits successfully if the reader has closed the pipe, as `head` does.
 fn print(text: &str) -> std::io::Result<()> {
     match writeln!(std::io::stdout(), "{text}") {
         Err(error) if error.kind() == ErrorKind::BrokenPipe => std::process::exit(0),

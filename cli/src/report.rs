@@ -1,5 +1,5 @@
-//! What support needs to look into a problem, in one text: objects, the ring, events and logs. Secrets are never read, and
-//! what could be one is left out.
+//! The support bundle: objects, the ring, events and logs in one text. Secrets are never read, and values that might be sensitive
+//! are redacted.
 
 use crate::cluster::Source;
 use k8s_openapi::api::apps::v1::StatefulSet;
@@ -10,15 +10,15 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use std::fmt::{Debug, Display, Write};
 
-/// Newest lines of each log.
+/// Maximum number of lines taken from the end of each log.
 const LOG_LINES_MAX: i64 = 2_000;
-/// Newest bytes of each log, if its lines are long.
+/// Maximum size of each log, in case its lines are long.
 const LOG_BYTES_MAX: i64 = 1 << 20;
-/// Labels of the operator's pods, as the chart sets them.
+/// Label selector of the operator's pods, as the chart labels them.
 const OPERATOR: &str = "app.kubernetes.io/name=annulus-operator";
 const LEFT_OUT: &str = "(left out)";
 
-/// Gathers everything. Where something cannot be read, the error takes its place.
+/// Builds the report. If a part cannot be read, the error is included instead.
 pub async fn report(source: &Source, name: &str) -> anyhow::Result<String> {
     let resource = source.resource(name).await?;
     let labels = resource.data["status"]["selector"].as_str().unwrap_or_default().to_owned();
@@ -62,7 +62,7 @@ where
     }
 }
 
-/// The log of the container that runs, and of the one before it.
+/// Appends the logs of the previous and the current instance of the pod's first container.
 async fn logs(text: &mut String, pods: &Api<Pod>, pod: &Pod) {
     let name = pod.metadata.name.as_deref().unwrap_or_default();
     let container = pod.spec.as_ref().and_then(|spec| spec.containers.first()).map(|first| first.name.clone());
@@ -77,7 +77,7 @@ async fn logs(text: &mut String, pods: &Api<Pod>, pod: &Pod) {
         match (pods.logs(name, &which).await, previous) {
             (Ok(log), true) => section(text, &format!("Log of {name} before its last restart"), log),
             (Ok(log), false) => section(text, &format!("Log of {name}"), log),
-            // Most have not been restarted.
+            // Most containers have never restarted, so they have no previous log.
             (Err(_), true) => {}
             (Err(error), false) => section(text, &format!("Log of {name}"), format!("cannot be read: {error}")),
         }
@@ -96,8 +96,8 @@ fn section(text: &mut String, title: &str, body: impl Display) {
     let _ = writeln!(text, "\n===== {title} =====\n{body}");
 }
 
-/// Leaves out what may be a secret: values of environment variables, and the commands and arguments of all containers but the
-/// node's. Leaves out what is there twice, too.
+/// Redacts values that might be sensitive: those of environment variables, and the commands and arguments of all containers
+/// except the node's. Also removes metadata that duplicates the object.
 fn redact(value: &mut Value) {
     match value {
         Value::Object(fields) => {
@@ -105,7 +105,7 @@ fn redact(value: &mut Value) {
             if let Some(annotations) = fields.get_mut("annotations").and_then(Value::as_object_mut) {
                 annotations.remove("kubectl.kubernetes.io/last-applied-configuration");
             }
-            // Its arguments are the operator's, and hold no secrets.
+            // The operator generates the node container's arguments, and they contain no secrets.
             let is_node = fields.get("name").is_some_and(|name| name == "node");
             for (name, field) in fields {
                 let items = field.as_array_mut().into_iter().flatten();
@@ -130,7 +130,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn what_may_be_a_secret_is_left_out() {
+    fn report_redacts_potential_secrets() {
         let mut text = String::new();
         let last = json!({"kubectl.kubernetes.io/last-applied-configuration": "hunter2", "team": "shop"});
         let containers = json!([

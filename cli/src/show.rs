@@ -1,4 +1,4 @@
-//! Text for people, from a resource or a ring. Pure.
+//! Formats a resource or a ring as human-readable text. Performs no I/O.
 
 use anyhow::Context;
 use dynamo::moves;
@@ -8,7 +8,7 @@ use dynamo::token;
 use kube::api::DynamicObject;
 use std::fmt::Write;
 
-/// How the cluster is, and what waits.
+/// Formats the cluster's status and what the operator is waiting for.
 pub fn status(resource: &DynamicObject) -> String {
     let status = &resource.data["status"];
     let word = |path: &str| status.pointer(path).map_or_else(|| String::from("-"), plain);
@@ -46,7 +46,7 @@ pub fn status(resource: &DynamicObject) -> String {
     text
 }
 
-/// Members, and what each owns and holds.
+/// Formats the ring's members, with the number of partitions that each one owns and stores.
 pub fn ring(ring: &Ring) -> String {
     let q = &ring.quorums;
     let mut text = format!(
@@ -78,7 +78,7 @@ pub fn ring(ring: &Ring) -> String {
     text
 }
 
-/// Partitions under way.
+/// Formats the partitions that are moving.
 pub fn moves(ring: &Ring) -> String {
     let progress = moves::progress(ring);
     let mut text = format!(
@@ -99,7 +99,7 @@ pub fn moves(ring: &Ring) -> String {
     text
 }
 
-/// Where a key lives.
+/// Formats the placement of a key.
 pub fn whereabouts(ring: Ring, key: &str) -> anyhow::Result<String> {
     let view = RingView::new(ring).context("the ring document is damaged")?;
     let token = view.token(key.as_bytes());
@@ -129,7 +129,7 @@ fn plain(value: &serde_json::Value) -> String {
     value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }
 
-/// A bar of forty characters.
+/// Returns a progress bar that is 40 characters wide.
 fn bar(done: i64, total: i64) -> String {
     let filled = usize::try_from(done.saturating_mul(40) / total.max(1)).unwrap_or(0).min(40);
     format!("[{}{}]", "#".repeat(filled), ".".repeat(40 - filled))
@@ -141,7 +141,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_status_tells_what_moves_and_what_waits() {
+    fn status_shows_rebalance_progress_and_waits() {
         let resource: DynamicObject = serde_json::from_value(json!({
             "apiVersion": "annulus.dev/v1alpha1", "kind": "KeyValueCluster", "metadata": {"name": "demo"},
             "spec": {"replicas": 5},

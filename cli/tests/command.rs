@@ -1,9 +1,9 @@
-//! The program as a user runs it.
+//! Tests that run the `kubectl-annulus` binary.
 
 use std::process::Command;
 
 #[test]
-fn without_a_kubeconfig_it_says_what_is_missing() {
+fn missing_kubeconfig_is_reported() {
     let output = Command::new(env!("CARGO_BIN_EXE_kubectl-annulus"))
         .args(["status", "demo"])
         .env_clear()

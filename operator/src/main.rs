@@ -1,5 +1,5 @@
-//! `annulus-operator`: `run` looks after clusters, `crd` prints the CRDs, `check` asks the API server whether all is
-//! there that `run` needs.
+//! The `annulus-operator` binary. `run` reconciles clusters, `crd` prints the CRDs, and `check` verifies that the API server
+//! provides what `run` needs.
 
 use annulus_operator::api_server::{self, LastAnswer, explain};
 use annulus_operator::build::{Defaults, NODE_USER};
@@ -25,9 +25,9 @@ use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
-/// How long a request to the API server may take.
+/// Timeout for requests to the API server.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
-/// Pause between two attempts to reach it at first.
+/// Interval between attempts to reach the API server at startup.
 const VERSION_PAUSE: Duration = Duration::from_secs(2);
 
 #[derive(Parser)]
@@ -39,20 +39,20 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Look after clusters.
+    /// Run the operator, which reconciles KeyValueClusters and KeyValueUsers.
     Run(Box<Run>),
     /// Print the CRDs as YAML.
     Crd,
-    /// Ask the API server whether it serves the resource and lets this account list it.
+    /// Check that the KeyValueCluster CRD is installed and that this account may list the resource.
     Check(Scope),
 }
 
 #[derive(Args)]
 struct Scope {
-    /// The only namespaces to look at, separated by commas; absent or empty: all.
+    /// Comma-separated namespaces to watch (default: all namespaces).
     #[arg(long, env = "ANNULUS_WATCH_NAMESPACES", value_delimiter = ',')]
     namespaces: Vec<String>,
-    /// What earlier releases had in its place; one more of them.
+    /// One more namespace to watch. Kept for compatibility with earlier releases.
     #[arg(long, env = "ANNULUS_WATCH_NAMESPACE", hide = true)]
     namespace: Option<String>,
 }
@@ -67,28 +67,29 @@ impl Scope {
 struct Run {
     #[command(flatten)]
     scope: Scope,
-    /// Image of nodes whose cluster names none.
+    /// Default node image, for clusters that do not set spec.image.
     #[arg(long, env = "ANNULUS_NODE_IMAGE")]
     node_image: Option<String>,
-    /// User and group that nodes run as. 0: Kubernetes chooses, as OpenShift does for each namespace.
+    /// User and group ID that nodes run as. With 0, none is set, so that a platform such as OpenShift can assign one per
+    /// namespace.
     #[arg(long, env = "ANNULUS_NODE_USER", default_value_t = NODE_USER, value_parser = clap::value_parser!(i64).range(0..))]
     node_user: i64,
-    /// Namespace of the lease; absent: the one the operator runs in.
+    /// Namespace of the leader election Lease (default: the operator's namespace).
     #[arg(long, env = "ANNULUS_LEASE_NAMESPACE")]
     lease_namespace: Option<String>,
-    /// Name of the lease.
+    /// Name of the leader election Lease.
     #[arg(long, env = "ANNULUS_LEASE_NAME", default_value = "annulus-operator")]
     lease_name: String,
-    /// Where /metrics, /healthz and /readyz are served. `[::]` is every address, those of IPv4 too.
+    /// Listen address for /metrics, /healthz and /readyz. `[::]` listens on all IPv6 and IPv4 addresses.
     #[arg(long, env = "ANNULUS_HTTP", default_value = "[::]:8080")]
     http: SocketAddr,
-    /// How often a cluster is looked at when nothing happens, in seconds.
+    /// Interval at which a cluster is reconciled even if nothing has changed, in seconds.
     #[arg(long, env = "ANNULUS_RESYNC_SECONDS", default_value_t = 30, value_parser = clap::value_parser!(u64).range(1..))]
     resync_seconds: u64,
-    /// How long a node may take to answer, in milliseconds.
+    /// Timeout for requests to nodes, in milliseconds.
     #[arg(long, env = "ANNULUS_NODE_TIMEOUT_MS", default_value_t = 1500, value_parser = clap::value_parser!(u64).range(50..))]
     node_timeout_ms: u64,
-    /// How log lines are written.
+    /// Log format.
     #[arg(long, env = "ANNULUS_LOG_FORMAT", value_enum, default_value_t = LogFormat::Text)]
     log_format: LogFormat,
 }
@@ -116,7 +117,7 @@ async fn main() -> anyhow::Result<()> {
     }
 }
 
-/// Environment variables that are set to nothing are as good as absent.
+/// Treats an empty value, as from an empty environment variable, as unset.
 fn present(text: Option<String>) -> Option<String> {
     text.filter(|text| !text.is_empty())
 }
@@ -146,7 +147,7 @@ async fn operate(run: Run) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Waits for the API server. To end, and be started again later and later, would bring nothing.
+/// Waits until the API server responds, and returns its version. Exiting instead would only add the kubelet's restart backoff.
 async fn version(client: &Client) -> Info {
     loop {
         match client.apiserver_version().await {
@@ -157,7 +158,7 @@ async fn version(client: &Client) -> Info {
     }
 }
 
-/// Contends for the lease and, once it is held, looks after clusters until `stopped` is done.
+/// Runs leader election and, after acquiring the lease, reconciles clusters until `stopped` completes.
 async fn act(
     run: Run,
     client: Client,
@@ -190,7 +191,7 @@ async fn act(
         operator.resync = Duration::from_secs(run.resync_seconds);
         operator.namespaces = run.scope.namespaces();
         let acting = Arc::new(operator).run(stopped);
-        // When the lease is lost, rounds under way are dropped where they stand: another operator may act now.
+        // If the lease is lost, cancel running reconciliations immediately, because another operator may now be the leader.
         lost = tokio::select! {
             () = acting => false,
             () = leadership.lost() => true,
@@ -204,7 +205,7 @@ async fn act(
     Ok(())
 }
 
-/// Done once a signal has asked the operator to end. Each clone can be waited for.
+/// A cloneable future that completes when the operator receives SIGTERM or SIGINT.
 type Signalled = Shared<BoxFuture<'static, ()>>;
 
 fn signalled() -> anyhow::Result<Signalled> {

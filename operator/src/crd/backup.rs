@@ -1,29 +1,30 @@
-//! Backups and restores: what a user asks for, and how far they are.
+//! The spec and status types of backups and restores.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::KubeSchema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// Copies of all data in another place. Each is made by a Job, while reads and writes go on.
+/// Backup settings. Each backup copies all data to external storage. It runs as a Job, while reads and writes continue.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 #[serde(rename_all = "camelCase")]
 pub struct Backup {
-    /// Where backups go: `s3://BUCKET/FOLDER`, `gs://BUCKET/FOLDER`, `az://CONTAINER/FOLDER`, or `pvc://CLAIM/FOLDER` for a volume
-    /// claim in the cluster's namespace.
+    /// Backup destination: `s3://BUCKET/FOLDER`, `gs://BUCKET/FOLDER`, `az://CONTAINER/FOLDER`, or `pvc://CLAIM/FOLDER` for a
+    /// PersistentVolumeClaim in the cluster's namespace.
     #[schemars(length(min = 1, max = 1024))]
     #[x_kube(
         validation = Rule::new("self.matches('^((s3|gs|az)://[A-Za-z0-9][-._A-Za-z0-9]+|pvc://[a-z0-9]([-.a-z0-9]*[a-z0-9])?)(/[^ ?#]*)?$') && !(self + '/').contains('/../')")
             .message("spec.backup.to must be s3://BUCKET/FOLDER, gs://BUCKET/FOLDER, az://CONTAINER/FOLDER or pvc://CLAIM/FOLDER; the endpoint and credentials go into the Secret that spec.backup.secretName names")
     )]
     pub to: String,
-    /// Secret in the cluster's namespace with credentials and endpoint, such as `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY` and
-    /// `AWS_ENDPOINT`. Only the pods of backups get it, as their environment. Absent: none, as with a claim.
+    /// Secret in the cluster's namespace with the object store's credentials and endpoint, such as `AWS_ACCESS_KEY_ID`,
+    /// `AWS_SECRET_ACCESS_KEY` and `AWS_ENDPOINT`. Only backup pods receive it, as environment variables. Not needed for
+    /// `pvc://`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 253))]
     pub secret_name: Option<String>,
-    /// When backups are made, in the five fields of cron and in UTC: `0 3 * * *` is every night at three. Absent: only when `now`
-    /// says so.
+    /// Backup schedule in five-field cron format, in UTC. For example, `0 3 * * *` is daily at 03:00. If unset, backups are taken
+    /// only on demand.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 9, max = 256))]
     #[x_kube(
@@ -31,16 +32,16 @@ pub struct Backup {
             .message("spec.backup.schedule must have the five fields of cron: minute, hour, day of the month, month and day of the week, such as '0 3 * * *' for every night at three, in UTC")
     )]
     pub schedule: Option<String>,
-    /// How many backups of this cluster are kept: the newest ones. Older ones are removed after another has succeeded, unless newer ones
-    /// may lack data that they have. Absent: all, or with `keepDays` the newest.
+    /// Number of this cluster's most recent backups to retain. Older backups are deleted after a backup succeeds, unless they may
+    /// contain data that newer ones lack. Default: all, or 1 if `keepDays` is set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 10_000))]
     pub keep: Option<i32>,
-    /// Keeps the last backup of each day besides, of so many days that have one.
+    /// Also retain the last backup of each day, for this number of days. Days without a backup do not count.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 10_000))]
     pub keep_days: Option<i32>,
-    /// Makes a backup of this name at once. Another name makes another one.
+    /// Takes a backup with this name immediately. Change the name to take another backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 63))]
     #[x_kube(
@@ -50,7 +51,7 @@ pub struct Backup {
     pub now: Option<String>,
 }
 
-/// What a new cluster begins with.
+/// The initial data of a new cluster.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 #[serde(rename_all = "camelCase")]
 #[x_kube(
@@ -58,84 +59,85 @@ pub struct Backup {
         .message("spec.restore.follow is for a folder of backups, of which everything is restored; name one in spec.restore.from, and remove onlyMissing")
 )]
 pub struct Restore {
-    /// What is restored: a folder of backups or its `latest`, one backup (`s3://BUCKET/FOLDER/NAME`), or a `dump.rdb` of Redis, with
-    /// `s3://`, `gs://`, `az://` or `pvc://` as in `spec.backup.to`. Or a Redis that runs: `redis://HOST:PORT`, with TLS `rediss://HOST:PORT`.
-    /// It is copied and followed until there is a key `annulus:switch` at it.
+    /// Source of the data: a backup directory, its `latest` alias, a single backup (`s3://BUCKET/FOLDER/NAME`), or a Redis
+    /// `dump.rdb`, with the same URL schemes as `spec.backup.to`. It can also be a running Redis server: `redis://HOST:PORT`, or
+    /// `rediss://HOST:PORT` for TLS. The server's data and later changes are copied until you set the key `annulus:switch` on it.
     #[schemars(length(min = 1, max = 1024))]
     #[x_kube(
         validation = Rule::new("self.matches('^((s3|gs|az)://[A-Za-z0-9][-._A-Za-z0-9]+|pvc://[a-z0-9]([-.a-z0-9]*[a-z0-9])?)(/[^ ?#]*)?$|^rediss?://([^ :/?#@]+@)?[^ :/?#@]+(:[0-9]+)?$') && !(self + '/').contains('/../')")
             .message("spec.restore.from must be a folder, a backup or a .rdb file at s3://BUCKET/…, gs://BUCKET/…, az://CONTAINER/… or pvc://CLAIM/…, or a server redis://HOST:PORT or rediss://HOST:PORT; the endpoint, credentials and password go into the Secret that spec.restore.secretName names")
     )]
     pub from: String,
-    /// Secret in the cluster's namespace with credentials and endpoint, as `spec.backup.secretName`; for a Redis that runs, with its
-    /// `REDIS_PASSWORD`.
+    /// Secret in the cluster's namespace with the credentials and endpoint, in the same format as for `spec.backup.secretName`.
+    /// For a running Redis server, it holds `REDIS_PASSWORD`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 253))]
     pub secret_name: Option<String>,
-    /// Restores only keys of a backup that the cluster does not have, as when it goes on with some of its volumes. Absent: it has to be
-    /// empty.
+    /// Restores only the keys that the cluster does not have, for example when only some of its volumes have survived. Not
+    /// supported for a running Redis server. If unset, the cluster must be empty.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub only_missing: bool,
-    /// Follows the cluster whose backups are in this folder: each newer one is taken over, and clients wait. Once this is removed, the
-    /// newest one is completed, and clients are let in.
+    /// Makes this cluster a standby, which restores each new backup from the directory in `from` and blocks clients. Remove this
+    /// field to promote the standby: it finishes restoring the newest backup, and then accepts clients.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub follow: bool,
 }
 
-/// Backups that were made, and the one under way.
+/// Status of finished and running backups.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct BackupStatus {
-    /// Since when the spec asks for backups.
+    /// Time since which backups have been enabled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub since: Option<Time>,
-    /// The last backup that is complete.
+    /// The most recent successful backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_success: Option<JobStatus>,
-    /// The last one that failed, and why.
+    /// The most recent failed backup, with the reason.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_failure: Option<JobStatus>,
-    /// The one that is being made.
+    /// The backup in progress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub running: Option<JobStatus>,
-    /// By the schedule, the time of the first backup after the last complete one.
+    /// Scheduled time of the first backup after the most recent successful one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub due: Option<Time>,
-    /// The name in `spec.backup.now` for which a backup was begun last.
+    /// The value of `spec.backup.now` for which a backup was last started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub now: Option<String>,
 }
 
-/// The restore that the spec asks for. Once it has succeeded, it is never done again.
+/// Status of `spec.restore`. A restore that has succeeded never runs again.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct RestoreStatus {
-    /// What is restored.
+    /// Source of the restore.
     pub from: String,
-    /// Whether the Service for clients selects no pod until everything is restored: so it is in clusters that began with it.
+    /// Whether clients are blocked until the restore completes: the client Service selects no pods until then. True if the
+    /// cluster was created with `spec.restore`.
     #[serde(default)]
     pub clients_wait: bool,
-    /// Of a cluster that follows another one: it holds everything that was acknowledged there before this time, and nothing that had been
-    /// deleted by then.
+    /// Recovery point of a standby cluster. The standby contains every write and every deletion that the primary acknowledged
+    /// before this time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub up_to: Option<Time>,
-    /// How far it is.
+    /// Status of the restore Job.
     #[serde(default)]
     pub job: JobStatus,
 }
 
-/// What `kubectl annulus backup`, `backups` or `restore` has asked for last.
+/// Status of the latest request from `kubectl annulus backup`, `backups` or `restore`.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct RequestStatus {
-    /// Which request.
+    /// ID of the request.
     pub id: String,
-    /// How far it is.
+    /// Status of the request's Job.
     #[serde(default)]
     pub job: JobStatus,
 }
 
-/// How far the Job of a backup or restore is, and what came of it.
+/// Progress and result of a backup or restore Job.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct JobStatus {
@@ -148,58 +150,58 @@ pub struct JobStatus {
     /// Name of the backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
-    /// Keys copied so far.
+    /// Number of keys copied so far.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keys: Option<i64>,
-    /// Keys that there are to copy, as far as that is known.
+    /// Total number of keys to copy, if known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keys_total: Option<i64>,
-    /// Bytes written to, or read from, the place of the backups.
+    /// Bytes written to or read from the backup location.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bytes: Option<i64>,
-    /// Keys that were there, and were left as they are.
+    /// Number of keys that were not restored because they already existed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kept: Option<i64>,
-    /// Keys that could not be restored.
+    /// Number of keys that could not be restored.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub skipped: Option<i64>,
-    /// Whether it is a backup that was made while data was lost.
+    /// Whether the backup was taken while the cluster reported data loss.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub after_loss: bool,
-    /// Which cluster has taken over from this one, as a backup has found.
+    /// The standby that has been promoted to replace this cluster, if this backup found its failover marker.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub taken_over: Option<String>,
-    /// See `status.restore.upTo`, where it is told.
+    /// The recovery point that the pod reports. It is published in `status.restore.upTo`, not here.
     #[serde(default, skip_serializing)]
     #[schemars(skip)]
     pub up_to: Option<Time>,
-    /// What it waits for, or why it failed.
+    /// Details, such as what the Job is waiting for or why it failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub message: Option<String>,
-    /// When it began.
+    /// Time when the Job started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub started_at: Option<Time>,
-    /// When it ended.
+    /// Time when the Job finished.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub finished_at: Option<Time>,
 }
 
-/// Where a Job is.
+/// Phase of the Job.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum JobPhase {
-    /// Its pod has yet to start, or it waits for nodes.
+    /// The pod has not started yet, or is waiting for nodes.
     #[default]
     Waiting,
-    /// It copies.
+    /// The Job is copying data.
     Running,
-    /// All is done.
+    /// The Job has completed.
     Succeeded,
-    /// It is not tried again.
+    /// The Job has failed and will not be retried.
     Failed,
 }
 
 impl JobPhase {
-    /// Whether nothing more comes.
+    /// Returns whether the Job has finished, successfully or not.
     #[must_use]
     pub fn is_final(self) -> bool {
         matches!(self, Self::Succeeded | Self::Failed)

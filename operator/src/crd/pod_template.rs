@@ -1,4 +1,4 @@
-//! What a user may say about the pods of a cluster. Ports, probes and the node's own volumes are Annulus's own.
+//! The pod settings that users can customize. The operator controls ports, probes and the node's built-in volumes.
 
 use k8s_openapi::api::core::v1::{
     Affinity, Container, EnvVar, HostAlias, LocalObjectReference, PodDNSConfig, PodSecurityContext,
@@ -8,11 +8,11 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// Additions to the pods of a cluster. A change restarts the pods one at a time.
+/// Customizes the cluster's pods. A change restarts the pods one at a time.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct PodTemplate {
-    /// Labels added to each pod. Those of Annulus itself win.
+    /// Labels added to each pod. The operator's own labels take precedence.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
     /// Annotations added to each pod.
@@ -28,7 +28,8 @@ pub struct PodTemplate {
     /// Labels that a Kubernetes node must have to run a pod.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub node_selector: BTreeMap<String, String>,
-    /// How pods are spread. Absent: over hosts, and over zones when `spec.zones` is set, both preferred, not required.
+    /// Topology spread constraints of the pods. By default, pods are spread across hosts, and across zones if `spec.zones` is
+    /// set, both with `ScheduleAnyway`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 16))]
     pub topology_spread_constraints: Option<Vec<TopologySpreadConstraint>>,
@@ -36,7 +37,7 @@ pub struct PodTemplate {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 253))]
     pub priority_class_name: Option<String>,
-    /// Scheduler that finds hosts for the pods. Absent: the default one.
+    /// Name of the scheduler for the pods. If unset, the default scheduler is used.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 253))]
     pub scheduler_name: Option<String>,
@@ -44,48 +45,50 @@ pub struct PodTemplate {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 253))]
     pub runtime_class_name: Option<String>,
-    /// Secrets with which images are pulled from a private registry.
+    /// Secrets for pulling images from a private registry.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 16))]
     pub image_pull_secrets: Vec<LocalObjectReference>,
-    /// ServiceAccount of the pods. Its token is not mounted: nodes have no use for the Kubernetes API.
+    /// ServiceAccount of the pods. Its token is not mounted, because nodes do not use the Kubernetes API.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 253))]
     pub service_account_name: Option<String>,
-    /// Security settings of the pods. Those that are named here take the place of Annulus's own.
+    /// Security context of the pods. Fields that are set here override the operator's defaults.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub security_context: Option<PodSecurityContext>,
-    /// Security settings of the node's container, likewise.
+    /// Security context of the node container. Fields that are set here override the operator's defaults.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub container_security_context: Option<SecurityContext>,
-    /// Names of hosts that the pods know without DNS.
+    /// Additional entries for the pods' hosts file.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 64))]
     pub host_aliases: Vec<HostAlias>,
-    /// How the pods resolve names, besides what Kubernetes sets.
+    /// DNS settings of the pods, merged with those that Kubernetes generates.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dns_config: Option<PodDNSConfig>,
-    /// Environment of the node's container, such as `RUST_LOG`. Names that begin with `ANNULUS_` are refused.
+    /// Environment variables of the node container, such as `RUST_LOG`. `POD_NAME` and names that start with `ANNULUS_` are
+    /// reserved.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 128))]
     pub env: Vec<EnvVar>,
-    /// Volumes for sidecars and for the node's container. The names `data`, `ring`, `tls`, `users` and `client-tls` are taken.
+    /// Additional volumes for sidecars and the node container. The names `data`, `ring`, `tls`, `users` and `client-tls` are
+    /// reserved.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 32))]
     pub volumes: Vec<Volume>,
-    /// Where the node's container mounts volumes, besides its own.
+    /// Additional volume mounts of the node container.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 32))]
     pub volume_mounts: Vec<VolumeMount>,
-    /// Containers that run to their end before the node starts.
+    /// Init containers, which run to completion before the node starts.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 8))]
     pub init_containers: Vec<Container>,
-    /// Containers run beside the node. The name `node` is taken.
+    /// Additional containers that run alongside the node. The name `node` is reserved.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 8))]
     pub sidecars: Vec<Container>,
-    /// How long a pod may take to stop, in seconds. Absent: 30.
+    /// Time that a pod has to shut down gracefully, in seconds. Default: 30.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 3600))]
     pub termination_grace_period_seconds: Option<i64>,

@@ -1,4 +1,4 @@
-//! What a user asks for.
+//! The spec of a `KeyValueCluster`.
 
 use super::{Backup, ClientService, KeyValueClusterStatus, PodTemplate, Restore};
 use k8s_openapi::api::core::v1::ResourceRequirements;
@@ -9,7 +9,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize};
 use std::collections::BTreeMap;
 
-/// A key-value store of some nodes, each item kept on `replicationFactor` of them.
+/// Desired state of a cluster: a number of nodes, with each key stored on `replicationFactor` of them.
 #[derive(CustomResource, KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[kube(
     group = "annulus.dev",
@@ -55,16 +55,15 @@ use std::collections::BTreeMap;
         .message("spec.consistency.write must be at most spec.replicationFactor; lower it, or raise replicationFactor")
 )]
 pub struct KeyValueClusterSpec {
-    /// How many nodes. `kubectl scale kvc/NAME --replicas=5` moves exactly the keys that must move.
+    /// Number of nodes. You can change it with `kubectl scale kvc/NAME --replicas=5`. Scaling moves only the keys that must move.
     #[serde(default = "three")]
     #[schemars(range(min = 1, max = 500))]
     pub replicas: i32,
-    /// Replication factor n: how many distinct nodes keep each item. May be changed while serving.
+    /// Replication factor (n): the number of distinct nodes that store each key. Can be changed online.
     #[serde(default = "three")]
     #[schemars(range(min = 1, max = 15))]
     pub replication_factor: i32,
-    /// Number of partitions Q of the ring, a power of two. May be raised while serving, which moves no data; never
-    /// lowered.
+    /// Number of ring partitions (Q), a power of two. Can be increased online, which moves no data. Cannot be decreased.
     #[serde(default = "default_partitions")]
     #[x_kube(
         validation = Rule::new("self in [16, 32, 64, 128, 256, 512, 1024, 2048, 4096, 8192, 16384]")
@@ -80,17 +79,17 @@ pub struct KeyValueClusterSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 5))]
     pub data_level: Option<i32>,
-    /// Default quorums of requests that do not name their own.
+    /// Default read and write quorums, for requests that do not specify their own.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub consistency: Option<Consistency>,
-    /// The volume of each node.
+    /// Settings of each node's persistent volume.
     #[serde(default)]
     pub storage: Storage,
-    /// Spreads the replicas of each item over failure domains.
+    /// Spreads the replicas of each key across failure domains.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub zones: Option<Zones>,
-    /// How long the operator waits before it makes a node anew whose volume is out of reach for good, because the host of the volume, or
-    /// the volume itself, is gone. Absent: `30m`.
+    /// How long the operator waits before it recreates a node whose volume is permanently unreachable, because the volume or its
+    /// host no longer exists. Default: `30m`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 2, max = 16))]
     #[x_kube(
@@ -98,58 +97,61 @@ pub struct KeyValueClusterSpec {
             .message("spec.replaceAfter must be a length of time of at least 10s, such as 30m or 1h30m")
     )]
     pub replace_after: Option<String>,
-    /// Compute resources of the node's container. Absent: requests of 100m of a processor and 256Mi of memory, and no limits.
-    /// An empty object asks for nothing.
+    /// Compute resources of the node container. Default: requests of 100m CPU and 256Mi memory, and no limits. An empty object
+    /// sets neither requests nor limits.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[x_kube(
         validation = Rule::new("!has(self.limits) || !('memory' in self.limits) || !isQuantity(string(self.limits['memory'])) || quantity(string(self.limits['memory'])).compareTo(quantity('256Mi')) >= 0")
             .message("spec.resources.limits.memory must be at least 256Mi, which a node needs; raise the limit, or remove it")
     )]
     pub resources: Option<ResourceRequirements>,
-    /// How clients reach the cluster. Absent: from inside of Kubernetes.
+    /// Settings of the client Service. By default, it is reachable only from inside Kubernetes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub service: Option<ClientService>,
-    /// Additions to the pods.
+    /// Customizes the cluster's pods. A change restarts the pods one at a time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pod_template: Option<PodTemplate>,
-    /// Image of the node. Absent: the operator's own default. A change restarts the pods one at a time.
+    /// Container image of the nodes. Default: the node image that the operator is configured with. A change restarts the pods one
+    /// at a time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 512))]
     pub image: Option<String>,
-    /// When the image is pulled. Absent: as Kubernetes does by the image's tag.
+    /// Image pull policy. If unset, Kubernetes chooses it based on the image tag.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image_pull_policy: Option<ImagePullPolicy>,
-    /// Stops the operator from acting on this cluster; only status is written. Nodes serve on.
+    /// Pauses reconciliation of this cluster. Nodes keep serving, and the operator still updates the status and renews
+    /// certificates.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub paused: bool,
-    /// Bounds on the work of a rebalance.
+    /// Rate limits for rebalancing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rebalance: Option<Rebalance>,
-    /// Users of Redis and gRPC clients. Absent: clients log in as the user in the Secret `NAME-user`, which the operator
-    /// creates once.
+    /// Authentication of Redis and gRPC clients. By default, clients log in as the user in the Secret `NAME-user`, which the
+    /// operator generates once.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub auth: Option<Auth>,
-    /// Encryption towards clients. Nodes speak mutual TLS among themselves in any case. A change restarts the pods one at a
+    /// TLS settings for client connections. Nodes always use mutual TLS with each other. A change restarts the pods one at a
     /// time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls: Option<Tls>,
-    /// How nodes serve Redis clients. A change restarts the pods one at a time.
+    /// Settings for Redis clients. A change restarts the pods one at a time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub redis: Option<Redis>,
-    /// Creates a NetworkPolicy for the nodes. The peer port accepts the cluster's own pods and the operator, the HTTP port all
-    /// pods, and the ports for clients what `networkPolicyPeers` lists.
+    /// Whether to create a NetworkPolicy for the nodes. It opens the peer port to the cluster's own pods and the operator, the
+    /// HTTP port to all pods, and the client ports to the sources in `networkPolicyPeers`.
     #[serde(default = "yes")]
     pub network_policy: bool,
-    /// Sources that can connect to the ports for Redis and gRPC clients, as in `from` of a NetworkPolicy. Absent: all pods, in
-    /// any namespace. Applications outside of Kubernetes need an `ipBlock` here.
+    /// Sources that may connect to the Redis and gRPC ports, in the format of a NetworkPolicy's `from`. If you set it, clients
+    /// outside Kubernetes need an `ipBlock` entry. If unset, all pods in all namespaces may connect; and if `spec.service.type`
+    /// is `NodePort` or `LoadBalancer`, so may any other source, including those outside Kubernetes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 100))]
     pub network_policy_peers: Option<Vec<NetworkPolicyPeer>>,
-    /// Copies of all data in another place.
+    /// Backup destination, schedule and retention.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<Backup>,
-    /// What a new cluster begins with: a backup, or a file that Redis has saved. Clients are let in once everything is restored. It is
-    /// done once and may stay in the manifest; data that is there already is never overwritten.
+    /// Initial data of a new cluster: a backup, a Redis RDB file or a running Redis server. Clients are blocked until the restore
+    /// completes. It runs only once, so this field can stay in the manifest. Existing data is never overwritten.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restore: Option<Restore>,
 }
@@ -158,15 +160,17 @@ pub struct KeyValueClusterSpec {
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct Consistency {
-    /// r: how many replicas a read asks. Absent: a majority of n (2 of 3, 3 of 5).
+    /// Read quorum (r): the number of replicas that a read queries. Default: a majority of `replicationFactor` (2 of 3, 3 of 5).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 15))]
     pub read: Option<i32>,
-    /// w: how many replicas have a write on disk before it is acknowledged. Absent: a majority of n.
+    /// Write quorum (w): the number of replicas that must sync a write to disk before it is acknowledged. Default: a majority of
+    /// `replicationFactor`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 15))]
     pub write: Option<i32>,
-    /// Whether the durable hint of a fallback may stand in for an unreachable replica. Absent: true.
+    /// Enables sloppy quorums: if a replica is unreachable, a hint that another node has synced to disk counts toward the write
+    /// quorum instead. Default: true.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sloppy: Option<bool>,
     /// Whether the first replica of a key may serve reads locally under a lease. This saves a round trip, but requires that the clocks of
@@ -176,7 +180,7 @@ pub struct Consistency {
     pub read_leases: Option<bool>,
 }
 
-/// The volume of each node.
+/// Settings of each node's persistent volume.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
 #[serde(rename_all = "camelCase")]
 #[x_kube(
@@ -184,7 +188,8 @@ pub struct Consistency {
         .message("spec.storage.storageClassName may not be changed, for volumes keep their class; make another cluster in the class you want and copy the data")
 )]
 pub struct Storage {
-    /// Size of each volume, such as `10Gi`: at least 512Mi. May grow where the storage class allows it, never shrink.
+    /// Size of each volume, such as `10Gi`. The minimum is 512Mi. Can be increased if the storage class allows volume expansion.
+    /// Cannot be decreased.
     #[serde(default = "default_size", deserialize_with = "amount")]
     #[schemars(with = "Quantity")]
     #[x_kube(
@@ -192,30 +197,31 @@ pub struct Storage {
             .message("spec.storage.size must be a size of at least 512Mi, such as 10Gi: a node keeps some room free for its own work")
     )]
     pub size: String,
-    /// Storage class of each volume. Absent: the default class. Empty: none, for volumes that somebody has made by hand. May not be
-    /// changed.
+    /// Storage class of the volumes. If unset, the default class is used. Set it to an empty string to use manually provisioned
+    /// volumes without a class. Cannot be changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 253))]
     pub storage_class_name: Option<String>,
-    /// What becomes of the volume of a node that was scaled in, once its data is proven to be elsewhere.
+    /// Whether to retain or delete the volume of a node that is removed by scaling in. A volume is deleted only after its node
+    /// has confirmed that it has handed off all its data.
     #[serde(default)]
     pub on_scale_in: VolumePolicy,
-    /// What becomes of the volumes when the cluster is deleted.
+    /// Whether to retain or delete the volumes when the cluster is deleted.
     #[serde(default)]
     pub on_delete: VolumePolicy,
 }
 
-/// Whether a volume outlives its use.
+/// Whether to retain or delete a volume that is no longer used.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum VolumePolicy {
-    /// The volume stays.
+    /// The volume is retained.
     #[default]
     Retain,
     /// The volume is deleted.
     Delete,
 }
 
-/// When the image is pulled.
+/// Image pull policy.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(missing_docs)]
 pub enum ImagePullPolicy {
@@ -224,25 +230,25 @@ pub enum ImagePullPolicy {
     Never,
 }
 
-/// Users of clients.
+/// Authentication of clients.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct Auth {
-    /// Whether clients have to log in. `None`: clients that do not log in can read and write all data.
+    /// Whether clients must authenticate. With `None`, unauthenticated clients can read and write all data.
     #[serde(default)]
     pub mode: AuthMode,
-    /// Secret in the cluster's namespace with users of your own. Absent: the operator creates one user. Nodes do not start
-    /// without the Secret. Changes to it take effect within two minutes, without a restart.
+    /// Secret in the cluster's namespace that defines your own users. Nodes do not start until it exists. Changes to its contents
+    /// take effect within two minutes, without a restart. If unset, the operator generates one user.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 253))]
     pub secret_name: Option<String>,
-    /// Key in the Secret with the users, in the format of a Redis ACL file, such as `user app on >secret ~app:* +@all`.
+    /// Key of the Secret that holds the users, in Redis ACL file format, such as `user app on >secret ~app:* +@all`.
     #[serde(default = "users_key")]
     #[schemars(length(min = 1, max = 253))]
     pub key: String,
-    /// Other namespaces whose KeyValueUsers may log in: each with its `name` and, to keep its users to some of the keys, with their
-    /// `keyPrefix`, such as `shop:`. Absent: only those of the cluster's own namespace may. Changes take effect within two minutes, without a
-    /// restart.
+    /// Other namespaces whose KeyValueUsers may log in. Each entry has a `name`, and an optional `keyPrefix` such as `shop:`,
+    /// which restricts its users to keys with that prefix. By default, only KeyValueUsers in the cluster's own namespace may log
+    /// in. Changes take effect within two minutes, without a restart.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 1000))]
     #[x_kube(merge_strategy = ListMerge::Map(vec![String::from("name")]))]
@@ -253,11 +259,12 @@ pub struct Auth {
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 #[serde(rename_all = "camelCase")]
 pub struct UserNamespace {
-    /// Its name.
+    /// Name of the namespace.
     #[schemars(length(min = 1, max = 63))]
     pub name: String,
-    /// What all keys and channels of its users begin with, such as `shop:`. They may not run administrative commands, `FLUSHALL`, `FLUSHDB`,
-    /// `FUNCTION` and `SCRIPT FLUSH` then. Absent: its users may be given all rights.
+    /// Required prefix of all keys and channels that the namespace's users access, such as `shop:`. If set, these users also
+    /// cannot run administrative commands, `FLUSHALL`, `FLUSHDB`, `FUNCTION` or `SCRIPT FLUSH`. If unset, they can be granted any
+    /// permission.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schemars(length(max = 256))]
     #[x_kube(
@@ -267,17 +274,17 @@ pub struct UserNamespace {
     pub key_prefix: String,
 }
 
-/// Whether clients have to log in.
+/// Whether clients must authenticate.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum AuthMode {
-    /// Requests are refused before a login.
+    /// Requests from unauthenticated clients are rejected.
     #[default]
     Required,
-    /// Clients that do not log in have all rights.
+    /// Unauthenticated clients have all permissions.
     None,
 }
 
-/// Encryption towards clients.
+/// TLS settings for client connections.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 #[x_kube(
@@ -287,34 +294,34 @@ pub enum AuthMode {
         .message("spec.tls.dnsNames is about a certificate of your own; name it in spec.tls.secretName, or its issuer in spec.tls.issuerRef")
 )]
 pub struct Tls {
-    /// Whether clients speak TLS.
+    /// Whether clients must use TLS.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub clients: Option<ClientTls>,
-    /// Issuer of cert-manager that issues the certificate which clients are shown. Absent: it comes from the cluster's own
-    /// authority, whose `ca.crt` is in the ConfigMap `NAME-ca`.
+    /// The cert-manager issuer of the server certificate that clients see. By default, the cluster's own CA issues that
+    /// certificate, and its `ca.crt` is in the ConfigMap `NAME-ca`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub issuer_ref: Option<IssuerRef>,
-    /// Names for which clients are shown this certificate, such as `store.example.com`; an issuer is asked for these alone. For other names
-    /// they are shown the cluster's own. Public issuers such as Let's Encrypt give none for names within Kubernetes. Absent: all names of
-    /// the cluster.
+    /// DNS names for which nodes present the certificate from `issuerRef` or `secretName`, such as `store.example.com`. Only
+    /// these names are requested from the issuer, because public issuers such as Let's Encrypt reject Kubernetes-internal names.
+    /// For other names, nodes present the certificate from the cluster's own CA. Default: all DNS names of the cluster.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 100), inner(length(max = 253), pattern(super::DNS_NAME)))]
     pub dns_names: Vec<String>,
-    /// Secret in the cluster's namespace with the certificate that clients are shown, under `tls.crt` and `tls.key`. Changes
-    /// take effect within two minutes, without a restart.
+    /// Secret in the cluster's namespace with the server certificate that clients see, in `tls.crt` and `tls.key`. Changes to its
+    /// contents take effect within two minutes, without a restart.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 253))]
     pub secret_name: Option<String>,
 }
 
-/// An issuer of cert-manager.
+/// Reference to a cert-manager issuer.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq, Eq)]
 #[serde(rename_all = "camelCase")]
 pub struct IssuerRef {
-    /// Its name.
+    /// Name of the issuer.
     #[schemars(length(min = 1, max = 253))]
     pub name: String,
-    /// `Issuer`, which is in the cluster's namespace, or `ClusterIssuer`, or the kind of an external issuer.
+    /// Kind of the issuer: `Issuer` (in the cluster's namespace), `ClusterIssuer`, or the kind of an external issuer.
     #[serde(default = "issuer")]
     #[schemars(length(min = 1, max = 63))]
     pub kind: String,
@@ -324,36 +331,36 @@ pub struct IssuerRef {
     pub group: String,
 }
 
-/// Whether clients speak TLS, on the same ports as without it: `Optional` leaves it to them, `Required` refuses those that do not.
-/// Absent: `Required` if `spec.auth.secretName` names users, otherwise `Optional`.
+/// Whether clients must use TLS. `Optional` accepts TLS and plaintext connections on the same ports, and `Required` rejects
+/// plaintext. Default: `Required` if `spec.auth.secretName` is set, otherwise `Optional`.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ClientTls {
-    /// They may.
+    /// Clients may use TLS or plaintext.
     #[default]
     Optional,
-    /// They must.
+    /// Clients must use TLS.
     Required,
 }
 
-/// How nodes serve Redis clients.
+/// Settings for Redis clients.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct Redis {
-    /// How `EXEC` treats keys of several hash slots. `Atomic` needs data level 5. `Batch` executes slot by slot, and at level 5 atomically
-    /// after `WATCH`. `Refuse` answers `CROSSSLOT` as Redis Cluster does, also to scripts and commands such as `RENAME`. Default: `Atomic` if
-    /// the cluster was created at level 5, otherwise `Batch`.
+    /// How `EXEC` handles keys in several hash slots.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cross_slot_transactions: Option<CrossSlotTransactions>,
 }
 
-/// How transactions on keys of several hash slots execute.
+/// How `EXEC` handles keys in several hash slots. `Atomic` executes it atomically, and requires data level 5. `Batch` executes it
+/// slot by slot, except that it is atomic after `WATCH` at level 5. `Refuse` returns a `CROSSSLOT` error as Redis Cluster does,
+/// also for scripts and commands such as `RENAME`. Default: `Atomic` if the cluster was created at level 5, otherwise `Batch`.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CrossSlotTransactions {
-    /// They are atomic.
+    /// Cross-slot transactions are atomic.
     Atomic,
-    /// They execute slot by slot.
+    /// Cross-slot transactions execute slot by slot.
     Batch,
-    /// They are refused.
+    /// Cross-slot transactions are rejected.
     Refuse,
 }
 
@@ -361,11 +368,11 @@ pub enum CrossSlotTransactions {
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct Zones {
-    /// Label of the Kubernetes nodes whose value names the failure domain, such as `topology.kubernetes.io/zone`.
+    /// Label of the Kubernetes nodes whose value identifies the failure domain, such as `topology.kubernetes.io/zone`.
     #[schemars(length(min = 1, max = 316))]
     pub topology_key: String,
-    /// Share of the data of each node in a zone relative to the others, from 1 to 100, for nodes that are not alike.
-    /// A zone that is not named has 1.
+    /// Relative weight of the nodes in each zone, from 1 to 100, for zones whose nodes differ in capacity. A node's share of the
+    /// data depends on its weight. Zones that are not listed have weight 1.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[x_kube(
         validation = Rule::new("self.all(zone, self[zone] >= 1 && self[zone] <= 100)")
@@ -374,16 +381,16 @@ pub struct Zones {
     pub weights: BTreeMap<String, i32>,
 }
 
-/// Bounds on the work of a rebalance.
+/// Rate limits for rebalancing.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct Rebalance {
-    /// Bytes a second that each node sends, and receives, at most by copying data to where it belongs. Absent: 64 MiB.
-    /// A change is in force within seconds and restarts nothing.
+    /// Maximum rate at which each node sends data during rebalancing, in bytes per second. The same limit applies to receiving.
+    /// Default: 64 MiB. A change takes effect within seconds, without a restart.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 65_536))]
     pub max_bytes_per_second: Option<i64>,
-    /// Deprecated and without effect: `maxBytesPerSecond` limits how fast data moves.
+    /// Deprecated: has no effect. Use `maxBytesPerSecond` to limit the rate of rebalancing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 16_384))]
     pub parallel_moves: Option<i32>,
@@ -406,7 +413,7 @@ impl Default for Storage {
     }
 }
 
-/// Reads an amount as Kubernetes does: from a text, or from a plain number.
+/// Deserializes a quantity from a string or a plain number, as Kubernetes does.
 fn amount<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
     Quantity::deserialize(deserializer).map(|quantity| quantity.0)
 }

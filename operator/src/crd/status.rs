@@ -1,4 +1,4 @@
-//! What the operator reports, from what it has observed and done.
+//! The status of a `KeyValueCluster`.
 
 use super::{BackupStatus, JobStatus, KeyValueCluster, RequestStatus, RestoreStatus};
 use annulus_planner::GIVE_UP;
@@ -9,65 +9,67 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use uuid::Uuid;
 
-/// The condition that says whether all copies of some data are lost.
+/// Type of the condition that reports the loss of all replicas of some data.
 pub const DATA_LOST: &str = "DataLost";
 
-/// What was observed of a cluster.
+/// Observed state of the cluster.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct KeyValueClusterStatus {
-    /// One word: Pending, Creating, Restoring, Following, Running (all is as the spec says), Updating, Rebalancing, Degraded or Paused.
+    /// Summary of the cluster's state: Pending, Creating, Restoring, Following (a standby), Running (matches the spec), Updating,
+    /// Rebalancing, Degraded or Paused.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub phase: Option<String>,
-    /// Ready, Available, Progressing, Degraded, Rebalancing, DataLost, VolumesLeft, Valid, AuthRequired, CertificatesValid, UsersValid.
+    /// Conditions: Ready, Available, Progressing, Degraded, Rebalancing, DataLost, VolumesLeft, Valid, AuthRequired,
+    /// CertificatesValid and UsersValid.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub conditions: Vec<Condition>,
-    /// Generation of the spec that this status is about.
+    /// Generation of the spec that this status reflects.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub observed_generation: Option<i64>,
-    /// Pods that exist.
+    /// Number of pods, excluding terminating ones.
     #[serde(default)]
     pub replicas: i32,
     /// Label selector of the pods, for autoscalers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub selector: Option<String>,
-    /// Pods that are ready.
+    /// Number of ready pods.
     #[serde(default)]
     pub ready_replicas: i32,
-    /// Size of the largest volume. `spec.storage.size` cannot go below it.
+    /// Size of the largest volume. `spec.storage.size` cannot be set below it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volume_size: Option<String>,
-    /// The ring that is published.
+    /// The currently published ring.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ring: Option<RingStatus>,
-    /// The data level in force.
+    /// The current data level.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub data_level: Option<i32>,
-    /// The rebalance under way.
+    /// The rebalance in progress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rebalance: Option<RebalanceStatus>,
-    /// The last rebalance that came to its end.
+    /// The most recently finished rebalance.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_rebalance: Option<LastRebalance>,
-    /// Data of which all copies were lost, until a person has confirmed it.
+    /// Data whose replicas were all lost. It is reported until an administrator confirms the loss.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lost_data: Option<LostData>,
-    /// The volume of each member of the ring, as it was when its node last answered.
+    /// The volume of each ring member, recorded when its node last responded.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub volumes: Vec<NodeVolume>,
-    /// PersistentVolumes with the data of an earlier cluster of this name, without which this one began.
+    /// PersistentVolumes that hold data of an earlier cluster with this name, and that this cluster did not adopt.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub left_volumes: Vec<String>,
-    /// Everything that waits, and for what.
+    /// What the operator is currently waiting for, with one message per reason.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub waiting: Vec<String>,
-    /// Backups, if the spec asks for them.
+    /// Status of backups, if `spec.backup` is set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<BackupStatus>,
-    /// The restore that the cluster began with.
+    /// Status of the initial restore from `spec.restore`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restore: Option<RestoreStatus>,
-    /// What `kubectl annulus` has asked for last.
+    /// Status of the latest request from `kubectl annulus backup`, `backups` or `restore`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request: Option<RequestStatus>,
 }
@@ -76,111 +78,112 @@ pub struct KeyValueClusterStatus {
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq, Eq)]
 #[serde(rename_all = "camelCase")]
 pub struct RingStatus {
-    /// Version of the ring document. Above zero: this cluster has a ring, and another is never made for it.
+    /// Version of the ring, which increases with each change. Once it is above zero, the operator never creates a new ring for
+    /// this cluster.
     pub epoch: i64,
-    /// Number of partitions Q.
+    /// Number of ring partitions (Q).
     pub partitions: i32,
-    /// Members of the ring, the leaving ones included.
+    /// Number of ring members, including those that are leaving.
     pub members: i32,
 }
 
-/// Data of which all copies were lost.
+/// Data whose replicas were all lost.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct LostData {
-    /// Partitions of which no copy was left.
+    /// Number of partitions that lost all replicas.
     pub partitions: i32,
-    /// Nodes whose volumes had them.
+    /// Nodes whose volumes held these partitions.
     pub nodes: Vec<String>,
-    /// What the annotation `annulus.dev/give-up` has to name to confirm the loss.
+    /// Incarnations (data directory IDs) to list in the annotation `annulus.dev/give-up` to confirm the loss.
     pub incarnations: Vec<String>,
-    /// The last backup from before that.
+    /// The last backup from before the loss.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_backup: Option<JobStatus>,
 }
 
-/// The volume of a member of the ring.
+/// The volume of a ring member.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq, Eq)]
 #[serde(rename_all = "camelCase")]
 pub struct NodeVolume {
     /// Name of the node.
     pub node: String,
-    /// Identity of its data directory.
+    /// ID of the node's data directory.
     pub incarnation: String,
-    /// The PersistentVolume.
+    /// Name of the PersistentVolume.
     pub volume: String,
 }
 
-/// A rebalance under way.
+/// A rebalance in progress.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct RebalanceStatus {
-    /// Epoch in which its target was set; names this rebalance.
+    /// Ring epoch in which the target placement was set. It identifies this rebalance.
     #[serde(default)]
     pub target_epoch: i64,
-    /// Deprecated: the same under the name that it had first.
+    /// Deprecated: the former name of `targetEpoch`.
     #[serde(default)]
     pub since: i64,
-    /// Members that held data when it began.
+    /// Number of members that held data when the rebalance started.
     pub from: i32,
-    /// Members that will.
+    /// Number of members that will hold data when it finishes.
     pub to: i32,
-    /// Partitions that have yet to move.
+    /// Number of partitions that still have to move.
     pub partitions_left: i32,
-    /// Bytes copied so far, as the receiving nodes report.
+    /// Bytes copied so far, as reported by the receiving nodes.
     pub bytes_moved: i64,
-    /// Bytes that the plan moves, estimated from what was stored when it began.
+    /// Total bytes to move, estimated from the data size when the rebalance started.
     pub bytes_total: i64,
-    /// The least that any plan as balanced could move, estimated likewise.
+    /// Estimated minimum number of bytes that any equally balanced placement would have to move.
     pub bytes_minimum: i64,
-    /// Time left at the rate so far, such as `2m30s`.
+    /// Estimated time remaining at the average rate so far, such as `2m30s`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub eta: Option<String>,
-    /// What holds it back now.
+    /// What the rebalance is currently waiting for.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub blocked_by: Vec<String>,
-    /// Bytes stored on all nodes when it began.
+    /// Bytes stored on all nodes when the rebalance started.
     pub bytes_before: i64,
-    /// When it began.
+    /// Time when the rebalance started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub started_at: Option<Time>,
 }
 
-/// A rebalance that came to its end.
+/// A finished rebalance.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct LastRebalance {
-    /// Epoch in which its target was set.
+    /// Ring epoch in which the target placement was set.
     #[serde(default)]
     pub target_epoch: i64,
-    /// Deprecated: the same under the name that it had first.
+    /// Deprecated: the former name of `targetEpoch`.
     #[serde(default)]
     pub since: i64,
-    /// Members that held data when it began.
+    /// Number of members that held data when the rebalance started.
     pub from: i32,
-    /// Members that held data when it ended.
+    /// Number of members that held data when it finished.
     pub to: i32,
-    /// Bytes copied, as the receiving nodes report.
+    /// Bytes copied, as reported by the receiving nodes.
     pub bytes_moved: i64,
-    /// The least that any plan as balanced could have moved.
+    /// Estimated minimum number of bytes that any equally balanced placement would have had to move.
     pub bytes_minimum: i64,
-    /// When it began.
+    /// Time when the rebalance started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub started_at: Option<Time>,
-    /// When it ended.
+    /// Time when the rebalance finished.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub finished_at: Option<Time>,
 }
 
 impl KeyValueCluster {
-    /// Incarnations whose data a person has given up, as the resource's annotation says.
+    /// Returns the incarnations whose data an administrator has abandoned with the `annulus.dev/give-up` annotation.
     #[must_use]
     pub fn given_up(&self) -> BTreeSet<Uuid> {
         let named = self.annotations().get(GIVE_UP).map(String::as_str).unwrap_or_default();
         named.split(',').filter_map(|incarnation| Uuid::parse_str(incarnation.trim()).ok()).collect()
     }
 
-    /// Data that is lost, as the status says, unless a person has confirmed that since.
+    /// Returns the data loss that the status reports, unless an administrator has since confirmed it.
     #[must_use]
     pub fn lost_data(&self) -> Option<&LostData> {
         let (lost, given_up) = (self.status.as_ref()?.lost_data.as_ref()?, self.given_up());
@@ -189,7 +192,7 @@ impl KeyValueCluster {
         (!named.all(is_given_up)).then_some(lost)
     }
 
-    /// When that was noticed.
+    /// Returns when the unconfirmed data loss was detected.
     #[must_use]
     pub fn lost_at(&self) -> Option<&Time> {
         let is_lost = |condition: &&Condition| condition.type_ == DATA_LOST && condition.status == "True";
@@ -197,13 +200,13 @@ impl KeyValueCluster {
         Some(&lost.last_transition_time)
     }
 
-    /// The last backup that is complete. If data was lost, and nobody has confirmed that, it is the last one from before.
+    /// Returns the last successful backup. While a data loss is unconfirmed, returns the last one from before the loss.
     #[must_use]
     pub fn last_backup(&self) -> Option<JobStatus> {
         let last = self.status.as_ref()?.backup.as_ref().and_then(|backup| backup.last_success.clone());
         let last = last.filter(|job| !job.after_loss);
         let Some(lost) = self.lost_data() else { return last };
-        // Earlier releases have noted none, and marked none that they have made since.
+        // Earlier releases neither record the last backup before a loss nor mark later backups, so fall back to comparing times.
         let is_from_before = |job: &JobStatus| {
             let times = job.finished_at.as_ref().zip(self.lost_at());
             times.is_some_and(|(finished, lost)| finished.0 <= lost.0)
@@ -213,7 +216,8 @@ impl KeyValueCluster {
 }
 
 impl KeyValueClusterStatus {
-    /// The same with fields that were renamed under both names, whichever release wrote it.
+    /// Fills in each renamed field under both its old and its new name, because the release that wrote the status may have set
+    /// only one.
     #[must_use]
     pub fn of_any_release(mut self) -> Self {
         let running = self.rebalance.as_mut().map(|running| (&mut running.target_epoch, &mut running.since));

@@ -1,11 +1,11 @@
-//! The resource `KeyValueUser`: a user of a cluster, in the namespace of the applications that log in as it.
+//! The `KeyValueUser` resource: a user of a cluster, declared in the namespace of the applications that use it.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// Who may log in to a cluster, and what it may do there.
+/// The cluster that the user can log in to, and the user's permissions.
 #[derive(CustomResource, KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[kube(
     group = "annulus.dev",
@@ -37,10 +37,10 @@ use serde::{Deserialize, Serialize};
 )]
 #[serde(rename_all = "camelCase")]
 pub struct KeyValueUserSpec {
-    /// The cluster that it may log in to.
+    /// The cluster that the user can log in to.
     pub cluster: ClusterReference,
-    /// Keys, channels and commands that it may use, as in a Redis ACL file: `~shop:* &shop:* +@all -@dangerous`. Changes take effect
-    /// within two minutes, without a restart.
+    /// Keys, channels and commands that the user may access, as Redis ACL rules, such as `~shop:* &shop:* +@all -@dangerous`.
+    /// Changes take effect within two minutes, without a restart.
     #[schemars(length(min = 1, max = 4096))]
     #[x_kube(
         validation = Rule::new(r"(self + ' ').matches(r'^\s*(([~&%+-]\S+|(?i:(all|reset)(keys|channels)|(all|no)commands))\s+)+$')")
@@ -49,30 +49,33 @@ pub struct KeyValueUserSpec {
     pub rules: String,
 }
 
-/// A `KeyValueCluster`.
+/// Reference to a `KeyValueCluster`.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq, Eq)]
 #[serde(rename_all = "camelCase")]
 pub struct ClusterReference {
-    /// Its name.
+    /// Name of the KeyValueCluster.
     #[schemars(length(min = 1, max = 40))]
     pub name: String,
-    /// Its namespace, which has to be in `spec.auth.namespaces` of the cluster. Absent: that of the user.
+    /// Namespace of the KeyValueCluster. If it differs from the user's namespace, the cluster must list the user's namespace in
+    /// `spec.auth.namespaces`. Default: the user's namespace.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 63))]
     pub namespace: Option<String>,
 }
 
-/// Whether the user works.
+/// Observed state of the user.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct KeyValueUserStatus {
-    /// Ready: all nodes let it in, with these rules and the password in the Secret.
+    /// The only condition is Ready. It is true when all nodes accept the user, with the current rules and the password in the
+    /// Secret.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub conditions: Vec<Condition>,
-    /// Generation of the spec that this status is about.
+    /// Generation of the spec that this status reflects.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub observed_generation: Option<i64>,
-    /// Secret with `REDIS_URL`, its parts `host`, `port`, `user` and `password`, and `ca.crt` for TLS. To change the password, delete it.
+    /// Name of the Secret with the connection details: `REDIS_URL`, its parts `host`, `port`, `user` and `password`, and `ca.crt`
+    /// for TLS. Delete the Secret to rotate the password.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret_name: Option<String>,
 }
