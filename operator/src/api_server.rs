@@ -1,7 +1,7 @@
-//! The connection to the API server: requests that end in time, when one was last answered, and errors in plain words.
+//! The API server client: request timeouts, the time of the last response, and readable error messages.
 //!
-//! A connection can die without a word, as when a router forgets it. TCP then goes on trying for a quarter of an hour, and a
-//! request would wait as long.
+//! A connection can fail silently, for example when a router drops its state. Without a timeout, a request would hang while TCP
+//! retransmits for about 15 minutes.
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -21,7 +21,7 @@ use tokio::time::Instant;
 use tower::layer::layer_fn;
 use tower::{BoxError, Service};
 
-/// A kind of object that is in a namespace, and can be read.
+/// A namespaced Kubernetes resource type that can be deserialized.
 pub(crate) trait Object:
     Resource<DynamicType = (), Scope = NamespaceResourceScope> + DeserializeOwned + Clone + Debug
 {
@@ -32,17 +32,17 @@ impl<T> Object for T where
 {
 }
 
-/// A request was not answered in time. A write may have happened.
+/// A request timed out. If it was a write, it may still have been applied.
 #[derive(Debug, thiserror::Error)]
 #[error("the API server did not answer within {} s", .0.as_secs_f64())]
 struct Unanswered(Duration);
 
-/// When the API server last answered. Clones share it.
+/// The time of the last successful response from the API server. Clones share the value.
 #[derive(Clone, Debug)]
 pub struct LastAnswer(Arc<Mutex<Instant>>);
 
 impl Default for LastAnswer {
-    /// Just now.
+    /// Starts at the current time.
     fn default() -> Self {
         Self(Arc::new(Mutex::new(Instant::now())))
     }
@@ -53,13 +53,13 @@ impl LastAnswer {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
     }
 
-    /// How long ago that was.
+    /// Returns the time since the last response.
     #[must_use]
     pub fn age(&self) -> Duration {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).elapsed()
     }
 
-    /// Returns once there was no answer for so long.
+    /// Waits until there has been no response for `time`.
     pub async fn missing_for(&self, time: Duration) {
         while let Some(left) = time.checked_sub(self.age()).filter(|left| !left.is_zero()) {
             tokio::time::sleep(left).await;
@@ -67,18 +67,18 @@ impl LastAnswer {
     }
 }
 
-/// A client whose requests end within `timeout`. A watch is told what happens for as long as it likes; its watcher notices when
-/// nothing comes any more.
+/// Returns a client whose requests fail after `timeout`. For a watch, the timeout covers only the response headers; the watcher
+/// itself detects a stalled stream.
 ///
 /// # Errors
-/// When the configuration cannot be used.
+/// Fails if the configuration is invalid.
 pub fn client(config: Config, timeout: Duration, last_answer: &LastAnswer) -> Result<Client, kube::Error> {
     let last_answer = last_answer.clone();
     let timed = layer_fn(move |inner| Timed { inner, timeout, last_answer: last_answer.clone() });
     Ok(ClientBuilder::try_from(config)?.with_layer(&timed).build())
 }
 
-/// Requests that end in time.
+/// Middleware that applies a timeout to each request.
 struct Timed<S> {
     inner: S,
     timeout: Duration,
@@ -108,14 +108,14 @@ where
             let (head, body) = answer.await.map_err(Into::<BoxError>::into)?.into_parts();
             let body = match watches {
                 true => Either::Right(body),
-                // All of it, so that the time covers it too.
+                // Read the whole body here, so that the timeout covers it too.
                 false => Either::Left(Full::new(body.collect().await.map_err(Into::<BoxError>::into)?.to_bytes())),
             };
             Ok::<_, BoxError>(Response::from_parts(head, body))
         };
         Box::pin(async move {
             let response = tokio::time::timeout(timeout, exchange).await.map_err(|_| Unanswered(timeout))??;
-            // An error may come from something in between.
+            // Only successes count, because an error may come from a proxy instead of the API server.
             if response.status().is_success() {
                 last_answer.note();
             }
@@ -124,7 +124,8 @@ where
     }
 }
 
-/// An error for people: what the API server says, without the object that it says it in.
+/// Returns a readable message for an error: the API server's own message without the enclosing `Status` object, or the root
+/// cause.
 #[must_use]
 pub fn explain(error: &kube::Error) -> String {
     if let kube::Error::Api(status) = error {
@@ -133,7 +134,7 @@ pub fn explain(error: &kube::Error) -> String {
             false => status.message.clone(),
         };
     }
-    // Of a chain the last link says what is the matter, such as "connection refused".
+    // The last error in the chain is the root cause, such as "connection refused".
     let (mut cause, mut source) = (error.to_string(), error.source());
     while let Some(next) = source {
         (cause, source) = (next.to_string(), next.source());
@@ -152,10 +153,10 @@ mod tests {
     use tokio::net::TcpListener;
 
     #[tokio::test]
-    async fn a_connection_that_dies_without_a_word_holds_up_no_request() {
+    async fn request_on_an_unresponsive_connection_times_out() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
-        // Takes connections, and never answers.
+        // Accepts connections, but never responds.
         tokio::spawn(async move {
             let mut taken = Vec::new();
             while let Ok((stream, _)) = listener.accept().await {
@@ -173,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_api_server_says_is_told_without_its_object() {
+    fn explain_extracts_the_message_from_a_status() {
         let status = Status::failure("pods \"demo-0\" is forbidden", "Forbidden").with_code(403);
         assert_eq!(explain(&kube::Error::Api(status.boxed())), "pods \"demo-0\" is forbidden");
         let silent = Status::failure("", "Timeout").with_code(504);

@@ -1,7 +1,7 @@
-//! Performs exactly the planned action, and hands the ring to nodes that lag behind.
+//! Executes the planned action, and sends the ring to nodes that have an older epoch.
 //!
-//! Objects are written by server-side apply under one field manager; the ring's `ConfigMap` by compare-and-swap. What is
-//! not the cluster's is never written: see [`crate::ownership`].
+//! Objects are written with server-side apply under one field manager, and the ring's `ConfigMap` with compare-and-swap. Objects
+//! that the cluster does not own are never written: see [`crate::ownership`].
 
 mod jobs;
 mod ring;
@@ -34,54 +34,54 @@ use serde::Serialize;
 use std::collections::BTreeSet;
 use uuid::Uuid;
 
-/// Volume claims that are looked for at once.
+/// Maximum number of concurrent PVC lookups.
 const CLAIMS_AT_ONCE_MAX: usize = 16;
-/// Characters of a password that is made: 238 bits.
+/// Length of a generated password, which gives 238 bits of entropy.
 const PASSWORD_LENGTH: usize = 40;
 
-/// An action that was not (wholly) performed. The next plan starts from what is then observed.
+/// An action failed, possibly after some of its writes. The next reconciliation plans again from the observed state.
 #[derive(Debug, thiserror::Error)]
 pub enum ApplyError {
-    /// The API server refused or did not answer; in the latter case the write may have happened.
+    /// The API server rejected a write, or did not respond. In the latter case, the write may have been applied.
     #[error("writing {what} failed: {}", explain(source))]
     Write {
-        /// What was written.
+        /// The object that was being written.
         what: String,
-        /// Why it failed.
+        /// The underlying error.
         #[source]
         source: kube::Error,
     },
-    /// The API server refused or did not answer.
+    /// The API server rejected a read, or did not respond.
     #[error("reading {what} failed; nothing was changed: {}", explain(source))]
     Read {
-        /// What was read.
+        /// The object that was being read.
         what: String,
-        /// Why it failed.
+        /// The underlying error.
         #[source]
         source: kube::Error,
     },
-    /// An object of somebody else has a name that the cluster needs. It was not changed.
+    /// A name that the cluster needs is taken by an object that it does not own. The object was not changed.
     #[error(transparent)]
     Foreign(#[from] Foreign),
-    /// Volume claims that the cluster needs hold the data of somebody else. Nothing was changed.
+    /// PVCs with names that the cluster needs belong to something else. Nothing was changed.
     #[error(transparent)]
     ForeignClaims(#[from] ForeignClaims),
-    /// The keys in a Secret cannot be used. Nothing was changed.
+    /// The keys in a Secret are invalid. Nothing was changed.
     #[error(
         "the keys in Secret {secret} cannot be used: {source}; restore it from a backup, or delete it to have new ones made"
     )]
     Credentials {
-        /// Its name.
+        /// Name of the Secret.
         secret: String,
-        /// What is wrong with them.
+        /// Why the keys are invalid.
         source: annulus_pki::PkiError,
     },
-    /// Pods of an earlier cluster of the same name still use its keys. Nothing was changed.
+    /// Pods of an earlier cluster with the same name still use that cluster's keys. Nothing was changed.
     #[error(
         "pods of an earlier cluster of this name still run; they are ended, and this one goes on with their volumes"
     )]
     Predecessor,
-    /// The API server does not know the kind of object that asks for a certificate.
+    /// The API server does not serve cert-manager's `Certificate` resource.
     #[error(
         "spec.tls.issuerRef needs cert-manager, which is not installed; install it, or name a Secret in spec.tls.secretName. Until then clients are shown the cluster's own certificate"
     )]
@@ -89,21 +89,21 @@ pub enum ApplyError {
     /// The ring could not be signed. Nothing was changed.
     #[error("the ring was not published: {0}")]
     Sign(#[from] NodeError),
-    /// The proof for letting a pod go did not hold when it was checked again. Nothing was changed.
+    /// A node's proof that its pod can be removed failed the final check. Nothing was changed.
     #[error("{pod} cannot be removed yet: {why}")]
     Proof {
-        /// The pod.
+        /// Name of the pod.
         pod: String,
-        /// What was missing then.
+        /// The condition that was not met.
         why: NotYet,
     },
-    /// The world changed between the plan and its last check. Nothing was changed.
+    /// An object changed between planning and the final check. Nothing was changed.
     #[error("{0} was changed by someone else")]
     Changed(&'static str),
 }
 
 impl ApplyError {
-    /// One word for the condition.
+    /// Returns the reason code for the status condition.
     #[must_use]
     pub fn code(&self) -> &'static str {
         match self {
@@ -118,41 +118,41 @@ impl ApplyError {
     }
 }
 
-/// What an action has done.
+/// The result of an action.
 #[derive(Debug, Default)]
 pub struct Applied {
-    /// The document that is published since.
+    /// The ring that the action published, if any.
     pub ring: Option<Box<Ring>>,
-    /// Why cert-manager could not be asked for a certificate, if so. Everything else was done.
+    /// The error from requesting a certificate from cert-manager, if any. It does not affect the rest of the action.
     pub no_certificate: Option<ApplyError>,
-    /// What the API server refused. Everything else was done.
+    /// Objects that the API server rejected. The other objects were written.
     pub refused: Vec<Refusal>,
-    /// Generation of the `StatefulSet` whose pod template was written.
+    /// Generation of the `StatefulSet` after its pod template was written.
     pub generation: Option<i64>,
-    /// Who had set something in that template, which was taken out of it.
+    /// The field manager whose edit of the pod template was reverted, if any.
     pub put_back: Option<String>,
 }
 
-/// What it takes to act on one cluster.
+/// Executes actions on one cluster.
 pub struct ActionExecutor<'a> {
-    /// Of the API server.
+    /// Client for the API server.
     pub client: &'a Client,
-    /// Of the nodes.
+    /// Client for the nodes.
     pub nodes: &'a GrpcNodes,
-    /// The resource.
+    /// The cluster's resource.
     pub cluster: &'a KeyValueCluster,
-    /// What was observed.
+    /// The observed state.
     pub seen: &'a Seen,
-    /// What was built.
+    /// The desired objects.
     pub built: &'a Built,
 }
 
 impl ActionExecutor<'_> {
-    /// Performs the planned action and hands the ring to whoever lacks it. A node that cannot be reached gets it
-    /// later, from its peers or from the next call.
+    /// Executes the planned action, and sends the ring to the nodes that lack it. An unreachable node receives it later, from its
+    /// peers or in the next call.
     ///
     /// # Errors
-    /// [`ApplyError`]; each says whether something was changed.
+    /// Fails with an [`ApplyError`], whose variant says whether anything was changed.
     pub async fn apply(&self, plan: &Plan) -> Result<Applied, ApplyError> {
         let applied = match &plan.action {
             Some(action) => self.perform(action).await?,
@@ -166,10 +166,11 @@ impl ActionExecutor<'_> {
         Ok(applied)
     }
 
-    /// Has volumes go with the cluster, or not, as the spec says. `desired`: `None` when that is invalid, or forbids to act.
+    /// Sets the owner references of the PVCs to implement `spec.storage.onDelete`. Does nothing if `desired` is `None`, which
+    /// means that the spec is invalid or paused.
     ///
     /// # Errors
-    /// [`ApplyError`]; some of the volume claims may have been changed.
+    /// Fails with an [`ApplyError`]. Some of the PVCs may already have been changed.
     pub async fn own_claims(&self, desired: Option<&Desired>) -> Result<(), ApplyError> {
         let Some(desired) = desired else { return Ok(()) };
         let (observed, workload) = (&self.seen.observed, self.seen.stateful_set.as_ref());
@@ -190,11 +191,11 @@ impl ActionExecutor<'_> {
                 self.check_names().await?;
                 self.take_claims(*replicas).await?;
                 let mut applied = Applied::default();
-                // First, so that no pod is recreated from it.
+                // Revert manual edits first, so that no pod is recreated from the edited template.
                 let put_back = self.put_back_template().await;
                 applied.put_back = unless_refused(put_back, &mut applied.refused)?.flatten();
                 self.apply_objects(*replicas, proven, &mut applied).await?;
-                // Last, and no failure of the rest: without it clients are shown the cluster's own.
+                // This comes last and does not fail the action, because nodes can fall back to the cluster's own certificate.
                 applied.no_certificate = self.order_certificate().await.err();
                 return Ok(applied);
             }
@@ -212,7 +213,7 @@ impl ActionExecutor<'_> {
                 self.apply_stateful_set(*replicas, proven, version).await?;
             }
             Action::RetryPods => {
-                // Any change does.
+                // Any change to the `StatefulSet` makes its controller retry.
                 let now = Timestamp::now().to_string();
                 let patch = serde_json::json!({"metadata": {"annotations": {build::RETRIED: now}}});
                 self.patch::<StatefulSet>(&self.cluster.name_any(), &patch, "to have it try again").await?;
@@ -253,7 +254,7 @@ impl ActionExecutor<'_> {
         Ok(Applied::default())
     }
 
-    /// Makes sure before anything is written that no name which the cluster needs is somebody else's.
+    /// Verifies, before anything is written, that no name that the cluster needs is taken by an object that it does not own.
     async fn check_names(&self) -> Result<(), ApplyError> {
         let Built {
             nodes_service,
@@ -282,8 +283,8 @@ impl ActionExecutor<'_> {
         Ok(())
     }
 
-    /// Makes sure that the pods which are to come find no volume claims of somebody else. They would write to them, and
-    /// the claims would go with the cluster if its spec says so. Those that are taken are known by their labels from then on.
+    /// Verifies that new pods would not mount PVCs that belong to something else. Otherwise the pods would write to them, and
+    /// `onDelete: Delete` would delete them with the cluster. Labels the adopted PVCs, so that later reconciliations find them.
     async fn take_claims(&self, replicas: u32) -> Result<(), ApplyError> {
         let there = self.seen.observed.workload.as_ref().map_or(0, |workload| workload.replicas);
         let names = (there..replicas).map(|ordinal| format!("data-{}-{ordinal}", self.cluster.name_any()));
@@ -304,10 +305,10 @@ impl ActionExecutor<'_> {
         Ok(())
     }
 
-    /// UID of the object of this name, if there is one.
+    /// Returns the UID of the object with this name, if it exists.
     ///
     /// # Errors
-    /// [`ApplyError::Foreign`] when it is not the cluster's.
+    /// Fails with [`ApplyError::Foreign`] if the object does not belong to the cluster.
     async fn own_uid<T: Object>(&self, name: &str) -> Result<Option<String>, ApplyError> {
         match self.metadata::<T>(name).await? {
             Some(found) if !ownership::may_write(self.cluster, &T::kind(&()), &found) => {
@@ -324,7 +325,7 @@ impl ActionExecutor<'_> {
         Ok(found.map(|found| found.metadata))
     }
 
-    /// Writes every object. That the API server refuses one is no reason to do without the others.
+    /// Writes all objects. If the API server rejects one, the others are still written.
     async fn apply_objects(
         &self,
         replicas: u32,
@@ -359,8 +360,8 @@ impl ActionExecutor<'_> {
         Ok(())
     }
 
-    /// Takes out of the pod template what somebody else has set there: applying it leaves alone what it does not name. Returns
-    /// who that was.
+    /// Reverts edits that others have made to the pod template, and returns the editor's field manager. Server-side apply alone
+    /// would keep the fields that the operator does not set.
     async fn put_back_template(&self) -> Result<Option<String>, ApplyError> {
         let editor = |there| Some((there, ownership::template_editor(there)?));
         let Some((there, editor)) = self.seen.stateful_set.as_ref().and_then(editor) else { return Ok(None) };
@@ -370,13 +371,14 @@ impl ActionExecutor<'_> {
         let written = self.api::<StatefulSet>().patch(&name, &parameters, &patch).await;
         let what = || format!("StatefulSet {name}");
         let written = written.map_err(|source| ApplyError::Write { what: what(), source })?;
-        // Another template may also be that of another spec.
+        // If the spec has changed too, a changed template does not show that an edit was reverted.
         let same_spec =
             there.annotations().get(BUILT_FROM) == self.built.stateful_set.annotations().get(BUILT_FROM);
         Ok((same_spec && written.metadata.generation != there.metadata.generation).then_some(editor))
     }
 
-    /// The Secret with the cluster's user, if there is one. It stays behind with the volumes of an earlier cluster of the same name.
+    /// Returns the metadata of the default user's Secret, if it exists. It may be left over, together with the volumes, from an
+    /// earlier cluster with the same name.
     async fn find_user(&self, name: &str) -> Result<Option<ObjectMeta>, ApplyError> {
         let is_ours = |found: &ObjectMeta| {
             ownership::controls(self.cluster, found) || ownership::stayed_behind(self.cluster, found)
@@ -387,8 +389,8 @@ impl ActionExecutor<'_> {
         }
     }
 
-    /// Makes the cluster's user, if it has none. What is in its Secret is never written again: applications have read it since.
-    /// The volumes are its owners as well, so that it goes when the last of them is gone.
+    /// Creates the default user's Secret if it is missing. Its contents are never changed afterwards, because applications have
+    /// read them. The PVCs are added as owners, so that the Secret is deleted only with the last of them.
     async fn keep_user(&self, name: &str) -> Result<(), ApplyError> {
         let api = self.api::<Secret>();
         let owners = build::user_owners(self.cluster, &self.seen.observed.volumes);
@@ -430,7 +432,7 @@ impl ActionExecutor<'_> {
         })
     }
 
-    /// An object of this cluster goes when the spec no longer asks for it; one that somebody else made stays.
+    /// Deletes an object that the spec no longer requires, unless it does not belong to the cluster.
     async fn remove<T: Object>(&self, name: &str) -> Result<(), ApplyError> {
         match self.own_uid::<T>(name).await {
             Ok(Some(uid)) => self.delete::<T>(name, &uid).await,
@@ -447,18 +449,18 @@ impl ActionExecutor<'_> {
 
     async fn patch<T: Object>(&self, name: &str, patch: &serde_json::Value, part: &str) -> Result<(), ApplyError> {
         let parameters = PatchParams { field_manager: Some(FIELD_MANAGER.to_owned()), ..PatchParams::default() };
-        // Not a merge patch, which would replace the owners of others as well.
+        // Use a strategic merge patch. A JSON merge patch would replace the whole list of owners, including unrelated ones.
         let written = self.api::<T>().patch(name, &parameters, &Patch::Strategic(patch)).await;
         let what = || format!("{} {name} ({part})", T::kind(&()));
         written.map(|_| ()).map_err(|source| ApplyError::Write { what: what(), source })
     }
 
-    /// Writes an object, unless there is one of its name that is not the cluster's. Returns what the API server knows of it then.
+    /// Applies an object, unless its name is taken by one that does not belong to the cluster. Returns the resulting metadata.
     async fn apply_one<T: Object + Serialize>(&self, object: &T) -> Result<ObjectMeta, ApplyError> {
         let name = object.name_any();
         let mut object = object.clone();
-        // The API server refuses the write if the object is another one by now. One that was made since then is not
-        // forced, so its fields conflict.
+        // With the UID set, the API server rejects the write if the object has been replaced in the meantime. If there was no
+        // object, the apply is not forced, so that it conflicts with one that was created in the meantime.
         object.meta_mut().uid = self.own_uid::<T>(&name).await?;
         let force = object.meta().uid.is_some();
         let parameters = PatchParams { force, ..PatchParams::apply(FIELD_MANAGER) };
@@ -467,7 +469,8 @@ impl ActionExecutor<'_> {
         written.map(|object| object.meta().clone()).map_err(|source| ApplyError::Write { what: what(), source })
     }
 
-    /// Deletes the object of this very UID with what it owns: the pods of a Job would stay otherwise. That it is gone already is as good.
+    /// Deletes the object with this UID, and succeeds if it is already gone. The deletion cascades, because a Job's pods would
+    /// otherwise remain.
     async fn delete<T: Object>(&self, name: &str, uid: &str) -> Result<(), ApplyError> {
         let preconditions = Preconditions { uid: Some(uid.to_owned()), resource_version: None };
         let parameters = DeleteParams { preconditions: Some(preconditions), ..DeleteParams::background() };
@@ -483,12 +486,12 @@ impl ActionExecutor<'_> {
     }
 }
 
-/// A password that needs no escaping in a URL.
+/// Generates a password that needs no escaping in a URL.
 pub(crate) fn new_password() -> String {
     rand::rng().sample_iter(Alphanumeric).take(PASSWORD_LENGTH).map(char::from).collect()
 }
 
-/// Writes the status of an object, unless another one has its name by now. Returns the object as the API server knows it then.
+/// Writes the status of an object, unless it has been replaced by another with the same name. Returns the updated object.
 pub(crate) async fn store_status<T: Object>(
     client: &Client,
     object: &T,
@@ -504,7 +507,7 @@ pub(crate) async fn store_status<T: Object>(
     api.patch_status(&object.name_any(), &PatchParams::apply(FIELD_MANAGER).force(), &Patch::Apply(patch)).await
 }
 
-/// Creates an object. One that has a resource version replaces the object of that version instead.
+/// Creates the object, or replaces it with compare-and-swap if it has a resource version.
 pub(crate) async fn store<T: Object + Serialize>(api: &Api<T>, object: &T) -> Result<(), kube::Error> {
     let parameters = PostParams { field_manager: Some(FIELD_MANAGER.to_owned()), ..PostParams::default() };
     let written = match object.meta().resource_version {
@@ -514,7 +517,7 @@ pub(crate) async fn store<T: Object + Serialize>(api: &Api<T>, object: &T) -> Re
     written.map(drop)
 }
 
-/// What was written. If the API server refuses it as it is, that is noted, and no failure.
+/// Passes on the result of a write, except that a rejection by validation or admission is recorded in `noted` and returns `None`.
 fn unless_refused<T>(written: Result<T, ApplyError>, noted: &mut Vec<Refusal>) -> Result<Option<T>, ApplyError> {
     let error = match written {
         Ok(written) => return Ok(Some(written)),

@@ -1,6 +1,7 @@
-//! The certificate by which clients know the nodes, for applications in other namespaces: a pod can mount only what its own namespace has.
+//! Copies the CA certificate into the namespaces of applications, because a pod can mount objects only from its own namespace.
 //!
-//! Each namespace whose `ServiceAccounts` have rights in the cluster gets a `ConfigMap` `NAME.NAMESPACE-ca`. What is in it is public.
+//! Each namespace with a `ServiceAccount` among the cluster's users gets a `ConfigMap` named `NAME.NAMESPACE-ca`. Its contents
+//! are public.
 
 use crate::apply::store;
 use crate::build;
@@ -9,14 +10,13 @@ use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::{Api, Client, ResourceExt};
 use std::collections::BTreeSet;
 
-/// Most namespaces that get a copy.
+/// Maximum number of namespaces that get a copy.
 const NAMESPACES_MAX: usize = 100;
 
-/// Makes copies of `original`, and brings those that there are up to date. One that cannot be written is tried again with the next look
-/// at the cluster's keys.
+/// Creates or updates the copies of `original`. Failed writes are retried the next time that the cluster's keys are checked.
 pub async fn publish(client: &Client, cluster: &KeyValueCluster, original: &ConfigMap) {
     if build::user_secret_name(cluster).is_some() {
-        // The cluster's only user is its own.
+        // The cluster has only its default user, and no `ServiceAccount` users.
         return;
     }
     let own = cluster.namespace().unwrap_or_default();
@@ -40,7 +40,7 @@ async fn copy(
     let api = Api::<ConfigMap>::namespaced(client.clone(), namespace);
     let mut wanted = build::ca_copy(cluster, original, namespace);
     if let Some(found) = api.get_opt(&wanted.name_any()).await? {
-        // What others have made under this name is left alone.
+        // Do not overwrite a `ConfigMap` with this name that the operator did not create.
         if found.data == wanted.data || found.labels() != wanted.labels() {
             return Ok(());
         }
@@ -49,7 +49,7 @@ async fn copy(
     store(&api, &wanted).await
 }
 
-/// Namespaces of the `ServiceAccounts` among the users of an ACL file, but for the cluster's own.
+/// Returns the namespaces of the `ServiceAccount` users in an ACL file, excluding the cluster's own namespace.
 fn namespaces(users: &str, own: &str) -> BTreeSet<String> {
     let lines = users.lines().map(str::split_whitespace);
     let names = lines.filter_map(|mut words| words.next().filter(|word| !word.starts_with('#')).and(words.next()));
@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn namespaces_are_those_of_service_accounts() {
+    fn namespaces_are_extracted_from_service_account_users() {
         let users = "# system:serviceaccount:none:a\nuser default off\nuser system:serviceaccount:shop:a on ~*\n\
                      user system:serviceaccount:search:a on ~a:*\r\nuser system:serviceaccount:search:b on\nuser system:x";
         assert_eq!(namespaces(users, "shop"), BTreeSet::from(["search".to_owned()]));

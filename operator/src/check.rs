@@ -1,28 +1,28 @@
-//! Whether the API server is as the operator needs it: what `helm test` runs.
+//! Checks that the API server is set up for the operator. `helm test` runs this check.
 
 use crate::crd::KeyValueCluster;
 use kube::api::ListParams;
 use kube::{Api, Client, CustomResourceExt};
 use std::collections::BTreeSet;
 
-/// What is missing, and what to do about it.
+/// A missing prerequisite. The message says how to fix it.
 #[derive(Debug, thiserror::Error)]
 pub enum CheckError {
-    /// The resource is not served.
+    /// The CRD is not installed.
     #[error("the API server does not serve {0}; apply the CRD, as `annulus-operator crd` prints it")]
     NotServed(String),
-    /// Clusters may not be listed.
+    /// The account lacks permission to list clusters.
     #[error("KeyValueClusters may not be listed; grant the service account the chart's ClusterRole: {0}")]
     Forbidden(String),
-    /// The API server did not answer.
+    /// The API server did not respond.
     #[error("the API server did not answer: {0}")]
     Api(#[from] kube::Error),
 }
 
-/// Lists clusters, in these namespaces or, if none is given, in all, and counts them.
+/// Counts the clusters in `namespaces`, or in all namespaces if it is empty.
 ///
 /// # Errors
-/// [`CheckError`]: what is missing.
+/// Fails with a [`CheckError`] that names the missing prerequisite.
 pub async fn check(client: Client, namespaces: &BTreeSet<String>) -> Result<usize, CheckError> {
     if namespaces.is_empty() {
         return count(Api::all(client)).await;

@@ -1,4 +1,5 @@
-//! The control loop, and one round of it: observe, validate, build, plan, apply, report.
+//! The controller. Each reconciliation, called a round in the code, has six steps: observe, validate, build, plan, apply, and
+//! update the status.
 
 mod jobs;
 mod users;
@@ -37,89 +38,89 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// How long a round waits for the next while something is under way, unless told otherwise.
+/// Default requeue interval while an operation is in progress. Other intervals are multiples of this beat.
 const BEAT: Duration = Duration::from_secs(1);
-/// How many beats a round that failed waits for the next.
+/// Requeue delay after a failed reconciliation, in beats.
 const BEATS_AFTER_ERROR: u32 = 3;
-/// For so many beats stable objects are not read again.
+/// How long stable objects are cached, in beats.
 const BEATS_OF_STABLE_OBJECTS: u32 = 5;
 
-/// A round that did not get to its end. The next one starts from what is then observed.
+/// A reconciliation failed. The next one starts again from the observed state.
 #[derive(Debug, thiserror::Error)]
 pub enum RoundError {
-    /// Something could not be read; nothing was changed.
+    /// A read failed, and nothing was changed.
     #[error(transparent)]
     Observe(#[from] ObserveError),
-    /// The planned action was not performed.
+    /// The planned action failed.
     #[error(transparent)]
     Apply(#[from] ApplyError),
-    /// The status could not be written; everything else was done.
+    /// Only the status update failed.
     #[error("writing the status failed: {0}")]
     Status(#[source] kube::Error),
 }
 
-/// What the control loop works with.
+/// The controller's configuration and shared state.
 pub struct Operator {
-    /// Of the API server.
+    /// Client for the API server.
     pub client: Client,
-    /// How long a request to a node may take.
+    /// Timeout for requests to nodes.
     pub node_timeout: Duration,
-    /// What every cluster gets.
+    /// Settings that apply to every cluster.
     pub defaults: Defaults,
-    /// Where it counts.
+    /// The operator's metrics.
     pub metrics: Arc<Metrics>,
-    /// How often a cluster is looked at, and its objects are written again, when nothing happens.
+    /// Interval at which an idle cluster is reconciled and its objects are reapplied.
     pub resync: Duration,
-    /// How long a round waits for the next while something is under way. Also the least time between two epochs.
+    /// Requeue interval while an operation is in progress. It is also the minimum time between two ring epochs.
     pub beat: Duration,
-    /// The only namespaces to look at; none: all.
+    /// The namespaces to watch, or all if empty.
     pub namespaces: BTreeSet<String>,
     recorder: Recorder,
     memory: Mutex<BTreeMap<String, Memory>>,
 }
 
-/// What is remembered of a cluster between rounds, for pace alone: forgetting it does no harm.
+/// In-memory state of a cluster between reconciliations. It is used only for caching and pacing, so losing it is harmless.
 #[derive(Clone, Default)]
 struct Memory {
     published: Option<Published>,
     refreshed: Option<Instant>,
-    /// When they were read, too.
+    /// The cached stable objects, and when they were read.
     stable: Option<(Instant, StableObjects)>,
-    /// The same of the cluster's keys.
+    /// The cached credentials, and when they were read.
     credentials: Option<(Instant, Arc<Credentials>)>,
-    /// What all nodes speak to each other with, by their own word.
+    /// Fingerprint of the credentials that all nodes report using.
     credentials_in_use: Option<String>,
-    /// What nodes say of the users that they were given.
+    /// The users file that nodes report having loaded.
     users_in_force: InForce,
-    /// Since when volumes are out of reach for good, by the UIDs of their claims.
+    /// When each volume was first seen to be permanently unreachable.
     stranded: StrandedSince,
-    /// What the API server does not take.
+    /// Objects that the API server has rejected.
     refusals: Refusals,
-    /// When it was made sure that pods of backups have their credentials, and the `CronJob` was written again.
+    /// When the guest credentials were last checked and the `CronJob` was reapplied.
     guests_given: Option<Instant>,
-    /// Generation of the `StatefulSet` at which its pod template was the one that was built.
+    /// Generation of the `StatefulSet` at which its pod template was last known to match the desired one.
     template_checked: Option<i64>,
-    /// The CRD is of a release that knows no lost data, so that none can be noted.
+    /// Set if the installed CRD is too old to have `status.lostData`, so that data loss cannot be recorded.
     notes_no_losses: bool,
 }
 
-/// The epoch that was published last.
+/// Records when the last epoch was published.
 #[derive(Clone, Copy, Debug)]
 struct Published {
     at: Instant,
-    /// Of the resource then.
+    /// Generation of the `KeyValueCluster` at that time.
     generation: Option<i64>,
 }
 
 impl Published {
-    /// For how long nothing more is to be published.
+    /// Returns the time remaining until the next epoch may be published.
     fn rest(&self, beat: Duration, now: Instant) -> Option<Duration> {
         beat.checked_sub(now - self.at).filter(|rest| !rest.is_zero())
     }
 }
 
 impl Operator {
-    /// An operator that has done nothing yet.
+    /// Creates an operator with the default intervals.
     #[must_use]
     pub fn new(client: Client, node_timeout: Duration, defaults: Defaults, metrics: Arc<Metrics>) -> Self {
         let recorder = Recorder::new(client.clone(), reporter());
@@ -136,15 +137,15 @@ impl Operator {
         }
     }
 
-    /// Looks after every cluster and its users until `stop` is done; rounds under way come to their end.
+    /// Reconciles all clusters and their users until `stop` completes. Reconciliations in progress are allowed to finish.
     pub async fn run(self: Arc<Self>, stop: impl Future<Output = ()> + Send + Sync + 'static) {
         let stop = stop.shared();
         let clusters = self.scopes().into_iter().map(|scope| self.look_after(scope, stop.clone()));
         tokio::join!(join_all(clusters), users::run(&self, stop.clone()));
     }
 
-    /// The namespaces that are looked at, or `None` for all. A watch is of one namespace or of all, and the right to watch all is not
-    /// given for some.
+    /// Returns one scope per watch: each configured namespace, or `None` for all. A watch covers either one namespace or all, and
+    /// an operator that is restricted to some namespaces lacks permission to watch all.
     fn scopes(&self) -> Vec<Option<&str>> {
         match self.namespaces.is_empty() {
             true => vec![None],
@@ -152,7 +153,7 @@ impl Operator {
         }
     }
 
-    /// Looks after the clusters of a namespace, or of all.
+    /// Runs the controller for the clusters in one namespace, or in all.
     async fn look_after(
         self: &Arc<Self>,
         namespace: Option<&str>,
@@ -160,8 +161,7 @@ impl Operator {
     ) {
         let clusters = self.api::<KeyValueCluster>(namespace);
         let (reader, writer) = reflector::store();
-        // A status that was just written is no reason for another round; a change of the spec is, or one of an annotation, by which
-        // people ask for something.
+        // Ignore status updates. Reconcile only when the spec changes, or the annotations, which carry users' requests.
         let changes = watcher(clusters, watcher::Config::default())
             .default_backoff()
             .reflect(writer)
@@ -176,7 +176,7 @@ impl Operator {
             .owns(self.api::<Service>(namespace), ours.clone())
             .owns(self.api::<ConfigMap>(namespace), ours.clone())
             .owns(self.api::<PodDisruptionBudget>(namespace), ours.clone())
-            // One that is deleted while its pod runs is to be told of before somebody restarts the pod.
+            // Watch PVCs, so that the deletion of one that is in use is reported before anyone restarts its pod.
             .watches(self.api::<PersistentVolumeClaim>(namespace), ours.clone(), |claim| {
                 cluster_of(&claim, build::CLUSTER)
             })
@@ -188,7 +188,7 @@ impl Operator {
             .for_each(|round| async {
                 match round {
                     Ok((cluster, _)) => tracing::trace!(%cluster, "round done"),
-                    // Deleted while a round was waiting for its turn.
+                    // The cluster was deleted while its reconciliation was queued.
                     Err(controller::Error::ObjectNotFound(cluster)) => {
                         tracing::debug!(%cluster, "gone");
                         let ObjectRef { name, namespace, .. } = *cluster;
@@ -215,21 +215,21 @@ impl Operator {
         change(memory.entry(cluster.uid().unwrap_or_default()).or_default())
     }
 
-    /// Remembers what the nodes of a cluster say of the users that they were given.
+    /// Records which users the nodes of a cluster report having loaded.
     pub fn note_users(&self, cluster: &KeyValueCluster, in_force: InForce) {
         self.remember(cluster, |memory| memory.users_in_force = in_force);
     }
 
-    /// What the nodes of a cluster have last said of the users that they were given.
+    /// Returns the nodes' last report of the users that they have loaded.
     fn users_in_force(&self, cluster: &KeyValueCluster) -> InForce {
         let memory = self.memory.lock().unwrap_or_else(PoisonError::into_inner);
         let known = memory.get(&cluster.uid().unwrap_or_default());
         known.map(|known| known.users_in_force.clone()).unwrap_or_default()
     }
 
-    /// Tells of something that happens once, each time in its own words.
+    /// Publishes an Event without aggregating it with earlier ones, so that each occurrence keeps its own message.
     async fn tell(&self, object: &impl Object, event: &Event) {
-        // A recorder of its own: the shared one would fold this into the last Event of the same reason.
+        // Use a new recorder, because the shared one would merge this into the last Event with the same reason.
         self.publish(&Recorder::new(self.client.clone(), reporter()), object, event).await;
     }
 
@@ -271,7 +271,7 @@ async fn reconcile(cached: Arc<KeyValueCluster>, operator: Arc<Operator>) -> Res
         ObserveError { what: "the KeyValueCluster", source }
     })?;
     let Some(cluster) = live.filter(|live| live.metadata.deletion_timestamp.is_none()) else {
-        // Whatever it owns goes with it, by its owner references.
+        // The garbage collector deletes the cluster's objects through their owner references.
         operator.metrics.forget(&labels(&cached));
         let mut memory = operator.memory.lock().unwrap_or_else(PoisonError::into_inner);
         memory.remove(&cached.uid().unwrap_or_default());
@@ -282,20 +282,21 @@ async fn reconcile(cached: Arc<KeyValueCluster>, operator: Arc<Operator>) -> Res
     result
 }
 
-/// One round.
+/// Runs one reconciliation.
 async fn round(operator: &Operator, cluster: &KeyValueCluster) -> Result<Action, RoundError> {
     let (began, earlier) = (Instant::now(), recent_stable_objects(operator, cluster));
-    // Without credentials no node answers and no ring is verified. The status tells why, and nothing is planned.
+    // Without credentials, the operator can neither query nodes nor verify the ring. It plans nothing, and reports the error in
+    // the status.
     let (credentials, without) = match credentials(operator, cluster).await {
         Ok(credentials) => (Some(credentials), None),
-        // There are none before those of an earlier cluster are out of use, which is planned.
+        // Credentials cannot be created while an earlier cluster's pods still use the old ones. The planner removes those pods.
         Err(ApplyError::Predecessor) => (None, None),
         Err(error) => (None, Some(error)),
     };
     let nodes = GrpcNodes { timeout: operator.node_timeout, credentials };
     let mut seen = observe(&operator.client, &nodes, cluster, earlier.as_ref()).await?;
     if matches!(seen.observed.stored, StoredRing::Damaged { .. }) {
-        // Another operator may have signed the ring with a key that is newer than the credentials remembered here.
+        // Another operator may have signed the ring with a key that is newer than the cached credentials. Reload them and retry.
         let older = |memory: &mut Memory| memory.credentials.take_if(|(read, _)| *read < began);
         if operator.remember(cluster, older).is_some() {
             return Ok(Action::requeue(Duration::ZERO));
@@ -347,20 +348,21 @@ async fn round(operator: &Operator, cluster: &KeyValueCluster) -> Result<Action,
     let JobRound { report: jobs, invalid: jobs_invalid, failed } =
         jobs::look_after(operator, &executor, acts).await;
     plan.waiting.extend(jobs.waiting(cluster));
-    // Whatever else has failed: who deletes the cluster next goes by what the spec says.
+    // Update the PVCs' owners even if other steps failed, because a user who deletes the cluster relies on
+    // `spec.storage.onDelete`.
     let failed = failed.or(executor.own_claims(active).await.err());
     let applied = applied.and_then(|applied| failed.map_or(Ok(applied), Err));
     let invalid = desired.err().or(pods_invalid).or(refused).or(jobs_invalid);
     report(operator, cluster, &seen, &plan, invalid.as_ref(), &applied, &jobs).await?;
     applied?;
-    // A cluster that cannot be made waits for another spec.
+    // Do not requeue quickly if an invalid spec prevents creating the cluster, because only a spec change can help.
     let busy = busy && (invalid.is_none() || seen.observed.workload.is_some());
     let pause = pause(operator.beat, operator.resync, busy, earlier.is_some());
     Ok(Action::requeue(pause.min(jobs::pause(operator, cluster, &jobs))))
 }
 
-/// Compares what is with what would be built. Leaves as it is what cannot be had: what the API server has refused, and pods about
-/// which the spec is wrong. Returns what is wrong with them.
+/// Compares the observed objects with the desired ones. Objects that the API server has rejected stay unchanged, and so does the
+/// pod template if the spec's pod settings are invalid. Returns the validation error of the pod settings, if any.
 fn keep_refused(
     operator: &Operator,
     cluster: &KeyValueCluster,
@@ -385,7 +387,7 @@ fn keep_refused(
         }
     }
     seen.compare(built, &refusals);
-    // What somebody else has set in the pod template is taken out of it before anything is made from that.
+    // Force an apply, so that manual edits of the pod template are reverted before any pod is created from it.
     let unchecked = seen.stateful_set.as_ref().filter(|there| there.metadata.generation != checked);
     if unchecked.and_then(template_editor).is_some() {
         seen.observed.objects = Objects::Differ;
@@ -393,7 +395,7 @@ fn keep_refused(
     invalid
 }
 
-/// The cluster's keys, looked at anew now and then.
+/// Returns the cluster's credentials, which are cached for one resync interval.
 async fn credentials(operator: &Operator, cluster: &KeyValueCluster) -> Result<Arc<Credentials>, ApplyError> {
     let earlier = operator.remember(cluster, |memory| memory.credentials.clone());
     if let Some((_, credentials)) = earlier.as_ref().filter(|(read, _)| read.elapsed() < operator.resync) {
@@ -406,10 +408,9 @@ async fn credentials(operator: &Operator, cluster: &KeyValueCluster) -> Result<A
     Ok(credentials)
 }
 
-/// For how long a round towards this generation of the resource is put off, since it could not publish. What brings a round
-/// about right after an epoch is as a rule the epoch's own writing, which the API server tells of as of any other: it would
-/// read everything once more, in the very moment in which all nodes take up the ring. A change of the spec is looked at at
-/// once.
+/// Returns how long to delay a reconciliation that could not publish an epoch yet. The trigger right after an epoch is usually
+/// the watch event of the operator's own write. Reconciling then would reread everything just as all nodes install the new ring.
+/// A reconciliation for a new `generation` of the spec is never delayed.
 fn put_off(
     published: Option<Published>,
     generation: Option<i64>,
@@ -419,24 +420,24 @@ fn put_off(
     published.filter(|last| last.generation == generation)?.rest(beat, now)
 }
 
-/// How long a round waits for the next. `earlier`: whether it went by stable objects that were read before.
+/// Returns the requeue delay. `earlier` is whether this reconciliation used cached stable objects.
 fn pause(beat: Duration, resync: Duration, busy: bool, earlier: bool) -> Duration {
     match busy {
         true => beat,
-        // What brought the round about may be a change to those.
+        // The trigger may have been a change to a cached object, so reconcile again when the cache has expired.
         false if earlier => (beat * BEATS_OF_STABLE_OBJECTS).min(resync),
         false => resync,
     }
 }
 
-/// What was read of them, if that was not long ago.
+/// Returns the cached stable objects, unless they have expired.
 fn recent_stable_objects(operator: &Operator, cluster: &KeyValueCluster) -> Option<StableObjects> {
     let (read, stable) = operator.remember(cluster, |memory| memory.stable.clone())?;
     (read.elapsed() < operator.beat * BEATS_OF_STABLE_OBJECTS).then_some(stable)
 }
 
-/// Fills in what only the clock knows: whether an epoch was published just now, and whether objects are due to be
-/// written again, which undoes what somebody else has changed in them.
+/// Fills in the observations that depend on time: whether an epoch was just published, and whether the objects are due to be
+/// reapplied, which reverts manual edits.
 fn fill_in_times(operator: &Operator, cluster: &KeyValueCluster, seen: &mut Seen) {
     let (published, refreshed) = operator.remember(cluster, |memory| (memory.published, memory.refreshed));
     let rest = published.and_then(|last| last.rest(operator.beat, Instant::now()));
@@ -447,7 +448,7 @@ fn fill_in_times(operator: &Operator, cluster: &KeyValueCluster, seen: &mut Seen
     }
 }
 
-/// Remembers and tells what was done.
+/// Records a completed action in memory, and publishes its Events.
 async fn note(
     operator: &Operator,
     cluster: &KeyValueCluster,
@@ -490,7 +491,7 @@ async fn note(
     }
 }
 
-/// Writes the status, if it is another than before, and tells of what only a person can mend.
+/// Writes the status if it has changed, and publishes warnings for problems that need manual action.
 async fn report(
     operator: &Operator,
     cluster: &KeyValueCluster,
@@ -527,7 +528,7 @@ async fn report(
     write_status(operator, cluster, &now).await.map_err(RoundError::Status)
 }
 
-/// What only a person can mend, as far as the last status does not say it already.
+/// Returns warnings for problems that need manual action, unless the previous status already reports them.
 fn news(
     cluster: &KeyValueCluster,
     plan: &Plan,
@@ -545,7 +546,7 @@ fn news(
     let foreign = foreign.map(|error| (error.code(), error.to_string()));
     let known = |note: &str| before.conditions.iter().any(|condition| condition.message == note);
     let refused = invalid.into_iter().chain(foreign).filter(|(_, note)| !known(note));
-    // The end of a restore is told as such.
+    // A failed restore has its own Event.
     let is_new = |reason: &&Reason| reason.needs_help() && !matches!(reason, Reason::RestoreFailed { .. });
     let helpless = plan.waiting.iter().filter(is_new);
     let helpless = helpless.map(|reason| (reason.code(), reason.to_string()));
@@ -575,7 +576,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_epoch_just_published_puts_the_next_round_off_unless_the_spec_is_another() {
+    fn new_epoch_delays_the_next_reconcile_unless_the_spec_changed() {
         let (beat, now) = (BEAT, Instant::now());
         let ago = |ago| Some(Published { at: now.checked_sub(ago).unwrap(), generation: Some(3) });
         let same = |published| put_off(published, Some(3), beat, now);
@@ -588,7 +589,7 @@ mod tests {
     }
 
     #[test]
-    fn a_round_that_has_not_looked_around_is_followed_by_one_that_does() {
+    fn reconcile_from_cache_is_followed_by_one_with_fresh_reads() {
         let (beat, resync) = (BEAT, Duration::from_secs(30));
         assert_eq!(pause(beat, resync, true, true), beat);
         assert_eq!(pause(beat, resync, false, false), resync);

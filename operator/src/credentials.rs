@@ -1,9 +1,9 @@
-//! The keys of a cluster: made when it is, kept in Secrets, and renewed in time.
+//! Creates a cluster's keys, stores them in Secrets, and renews them before they expire.
 //!
-//! The authority's keys are in a Secret that no pod mounts. What nodes are given is in another, which they read again while
-//! they run. Without the first there is a new authority, to which the cluster moves in steps: all nodes trust both, then they
-//! get certificates of the new one, then they forget the old one. Each step waits until all nodes say that they use what the step
-//! before has given them. How far it has come is in the Secret, so another operator goes on from there.
+//! The CA's keys are in a Secret that no pod mounts. The nodes' credentials are in a second Secret, which they reload while
+//! running. If the CA's Secret is deleted, a new CA is created and rolled out in three steps: nodes trust both CAs, then get
+//! certificates from the new one, and then drop the old one. Each step waits until all nodes report that they have applied the
+//! previous one. The progress is stored in the nodes' Secret, so another operator can resume it.
 
 use crate::api_server::Object;
 use crate::apply::{ApplyError, store};
@@ -24,16 +24,16 @@ use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
-/// How long certificates of nodes are valid.
+/// Validity period of node certificates.
 const VALIDITY: Duration = Duration::from_secs(30 * 24 * 3600);
-/// They are renewed when they have less left than this.
+/// Certificates are renewed when their remaining validity drops below this.
 const RENEWED_BEFORE: Duration = Duration::from_secs(10 * 24 * 3600);
-/// How long it may take until applications have what is in the `ConfigMap` for them: the kubelet looks every minute or so.
+/// Time allowed for applications to receive a new CA from the `ConfigMap`. The kubelet syncs volumes about once a minute.
 const DISTRIBUTION: Duration = Duration::from_secs(120);
-/// A node that does not answer is not waited for when certificates have less left than this.
+/// A CA rotation stops waiting for unresponsive nodes when the certificates' remaining validity drops below this.
 const WAITED_UNTIL: Duration = Duration::from_secs(3 * 24 * 3600);
 
-/// The credentials that every node uses, as [`Bundle::fingerprint`] says; `None`: some have others, or do not answer.
+/// Returns the [`Bundle::fingerprint`] of the credentials that all nodes use, or `None` if they differ or some do not respond.
 #[must_use]
 pub fn in_use(observed: &Observed) -> Option<String> {
     let replicas = observed.workload.as_ref()?.replicas;
@@ -43,12 +43,14 @@ pub fn in_use(observed: &Observed) -> Option<String> {
     complete.then(|| first.clone())
 }
 
-/// Makes sure that the cluster has its keys and its nodes valid certificates, also while it is paused: without them it would
-/// end to serve some day. `in_use`: what all nodes use now, if that is known. `earlier`: what this has returned before; if all Secrets
-/// are gone, nodes that still use it are not parted from those that get new ones.
+/// Ensures that the cluster has its keys, and that its nodes have valid certificates. This also runs while the cluster is paused,
+/// because it would stop serving when the certificates expire.
+///
+/// `in_use` is the fingerprint of the credentials that all nodes use, if known. `earlier` is this function's previous result. If
+/// all Secrets are deleted, it keeps nodes with the old credentials connected to those with new ones.
 ///
 /// # Errors
-/// [`ApplyError`]; what was there before is in force.
+/// Fails with an [`ApplyError`]. The previous credentials then remain in effect.
 pub async fn ensure(
     client: &Client,
     cluster: &KeyValueCluster,
@@ -92,7 +94,7 @@ pub async fn ensure(
     let keys = token_keys::current(client, cluster, found.as_ref()).await;
     let keys_differ = found.as_ref().and_then(token_keys::of) != keys.as_ref();
     if found.is_none() || before.as_ref() != Some(&members) || keys_differ {
-        // The users are those that `users` has put there.
+        // Preserve the users file, which the `users` module maintains.
         let users = found.as_ref().and_then(|found| found.data.as_ref()?.get(build::USERS_KEY).cloned());
         let secret = build::peers_secret(cluster, &members.bundle, members.trusted_since, keys, users);
         keeper.write(found.as_ref(), secret).await?;
@@ -110,11 +112,11 @@ pub async fn ensure(
     Ok(Credentials { nodes_trusted, ..credentials.map_err(unusable(&secret_name))? })
 }
 
-/// Makes sure that the pods which back the cluster up and restore it have valid credentials of their own. Once the cluster has its keys:
-/// until then there is nothing to speak to.
+/// Ensures that backup and restore pods have their own valid credentials. Does nothing until the cluster has its keys, because no
+/// node can run before then.
 ///
 /// # Errors
-/// [`ApplyError`]; what was there before is in force.
+/// Fails with an [`ApplyError`]. The previous credentials then remain in effect.
 pub async fn ensure_guests(client: &Client, cluster: &KeyValueCluster) -> Result<(), ApplyError> {
     let (name, uid) = (cluster.name_any(), cluster.uid().unwrap_or_default());
     let keeper = Keeper { client, cluster };
@@ -135,7 +137,7 @@ pub async fn ensure_guests(client: &Client, cluster: &KeyValueCluster) -> Result
     Ok(())
 }
 
-/// What guests are to be given: a certificate of their own, and otherwise what nodes have.
+/// Returns the credentials for guests: their own certificate and key, and otherwise the same bundle as the nodes.
 fn of_guests(
     cluster: &str,
     authority: &Authority,
@@ -151,7 +153,7 @@ fn of_guests(
     });
     let later = UnixTime::since_unix_epoch(Duration::from_secs(now.as_secs()) + RENEWED_BEFORE);
     let lasts = |bundle: &Bundle| Identity::new(cluster, bundle, now).is_ok_and(|own| own.check(later).is_ok());
-    // While nodes have certificates of the authority before, some of them may trust that one alone.
+    // Keep a certificate from the old CA while the nodes still have one, because some nodes may not trust the new CA yet.
     let is_trusted = |bundle: &Bundle| is_by_authority(bundle) || !is_by_authority(members);
     if let Some(kept) = kept.filter(|kept| lasts(kept) && is_trusted(kept)) {
         return Ok(kept);
@@ -161,15 +163,16 @@ fn of_guests(
     Ok(Bundle { certificate: issued.certificate, key: issued.key, ..members.clone() })
 }
 
-/// What nodes are given.
+/// The contents of the nodes' Secret.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Members {
     bundle: Bundle,
-    /// Since when they are told to trust the authorities in it.
+    /// When the bundle's set of trusted CAs was published.
     trusted_since: Timestamp,
 }
 
-/// What nodes are to be given now; the same as before unless something is due. `everywhere`: all of them use that.
+/// Returns the credentials that nodes should have now. They equal `before` unless a renewal or rotation step is due. `everywhere`
+/// is whether all nodes use `before`.
 fn next(
     cluster: &str,
     authority: &Authority,
@@ -189,7 +192,7 @@ fn next(
     let Bundle { authorities, ring_keys, .. } = &before.bundle;
     let own_key = signer.public_key();
     if !authorities.contains(authority.certificate()) || !ring_keys.lines().any(|key| key == own_key) {
-        // Nodes take up the Secret one after the other, and have to understand each other meanwhile.
+        // Trust both CAs first. Nodes reload the Secret at different times, and must still authenticate each other in between.
         let bundle = Bundle {
             authorities: format!("{}{authorities}", authority.certificate()),
             ring_keys: format!("{own_key}\n{ring_keys}"),
@@ -214,7 +217,7 @@ fn next(
     if !lasts(RENEWED_BEFORE) || identity.dns_names() != subject.dns_names {
         return new();
     }
-    // The keys of rings stay until the next renewal: nodes pass on what was signed before.
+    // Keep old ring keys until the next renewal, because nodes still forward rings that were signed with them.
     let forget = everywhere && by_this_one != before.bundle;
     Ok(Members { bundle: if forget { by_this_one } else { before.bundle.clone() }, ..before.clone() })
 }
@@ -225,7 +228,7 @@ fn load(cluster: &str, secret: &Secret) -> Result<(Authority, RingSigner), PkiEr
     Ok((Authority::load(cluster, &certificate, &key)?, RingSigner::load(&ring_key)?))
 }
 
-/// What the Secret gives to nodes; `None`: it lacks something.
+/// Parses the nodes' Secret. Returns `None` if it is incomplete.
 fn given(secret: &Secret) -> Option<Members> {
     let bundle = bundle(secret)?;
     let trusted_since = secret.annotations().get(TRUSTED_SINCE).and_then(|since| since.parse().ok());
@@ -246,15 +249,15 @@ fn unusable(secret: &str) -> impl Fn(PkiError) -> ApplyError {
     move |source| ApplyError::Credentials { secret: secret.clone(), source }
 }
 
-/// Reads and writes objects of a cluster by compare-and-swap.
+/// Reads a cluster's objects, and writes them with compare-and-swap.
 struct Keeper<'a> {
     client: &'a Client,
     cluster: &'a KeyValueCluster,
 }
 
 impl Keeper<'_> {
-    /// Replaces the stored ring's signature if it is of an earlier key. With the next certificate nodes and the operator
-    /// forget that key, and the ring may not have changed until then.
+    /// Re-signs the stored ring if it was signed with an older key. Nodes and the operator drop that key at the next certificate
+    /// renewal, and the ring may not change before then.
     async fn sign_ring_again(&self, signer: &RingSigner, before: &Members) -> Result<(), ApplyError> {
         let keys = &before.bundle.ring_keys;
         if keys.trim() == signer.public_key() {
@@ -279,7 +282,7 @@ impl Keeper<'_> {
 
     async fn find<T: Object>(&self, name: &str) -> Result<Option<T>, ApplyError> {
         match self.read::<T>(name).await? {
-            // Those of an earlier cluster are of no use to this one.
+            // Never reuse the keys of an earlier cluster.
             Some(found) if ownership::stayed_behind(self.cluster, found.meta()) => Ok(None),
             Some(found) if !ownership::controls(self.cluster, found.meta()) => {
                 Err(ownership::foreign(self.cluster, &T::kind(&()), found.meta()).into())
@@ -293,7 +296,8 @@ impl Keeper<'_> {
         self.api::<T>().get_opt(name).await.map_err(|source| ApplyError::Read { what: what(), source })
     }
 
-    /// The object of this name that an earlier cluster has left, once none of its pods can read it again.
+    /// Returns the object with this name that an earlier cluster left behind. Fails while that cluster's pods could still read
+    /// it.
     async fn left<T: Object>(&self, name: &str) -> Result<Option<T>, ApplyError> {
         let left = self.read::<T>(name).await?;
         let Some(left) = left.filter(|left| ownership::stayed_behind(self.cluster, left.meta())) else {
@@ -312,7 +316,7 @@ impl Keeper<'_> {
         Ok(Some(left))
     }
 
-    /// Writes an object in the place of the one found, or of one that an earlier cluster has left, or where there was none.
+    /// Writes an object. It replaces `found`, or an object that an earlier cluster left behind, and is otherwise created.
     async fn write<T: Object + Serialize>(&self, found: Option<&T>, mut object: T) -> Result<(), ApplyError> {
         let name = object.name_any();
         let left = if found.is_none() { self.left::<T>(&name).await? } else { None };
@@ -347,7 +351,7 @@ mod tests {
         Subject { role: Role::Node, dns_names, addresses: Vec::new() }
     }
 
-    /// An operator that looks now and then.
+    /// A model of the operator that only reconciles credentials.
     struct Operator {
         authority: Authority,
         signer: RingSigner,
@@ -360,7 +364,7 @@ mod tests {
             Self { authority, signer, members: None }
         }
 
-        /// What nodes are given then.
+        /// Reconciles once, and returns the nodes' credentials.
         fn look(&mut self, everywhere: bool, now: UnixTime) -> Bundle {
             let Self { authority, signer, members } = self;
             let next = next(CLUSTER, authority, signer, &subject(), members.as_ref(), everywhere, now).unwrap();
@@ -368,7 +372,7 @@ mod tests {
         }
     }
 
-    /// Whether nodes with these credentials let each other in.
+    /// Returns whether nodes with these credentials can authenticate each other.
     fn understand(one: &Bundle, other: &Bundle, now: UnixTime) -> bool {
         let shown = |to: &Bundle, by: &Bundle| Bundle { authorities: to.authorities.clone(), ..by.clone() };
         let lets_in = |to, by| Identity::new(CLUSTER, &shown(to, by), now).is_ok();
@@ -376,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn certificates_are_renewed_ten_days_before_they_run_out() {
+    fn certificates_are_renewed_ten_days_before_they_expire() {
         let mut operator = Operator::new();
         let first = operator.look(true, days(0));
         assert_eq!(operator.look(true, days(19)), first);
@@ -389,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn other_names_need_another_certificate() {
+    fn changed_dns_names_reissue_the_certificate() {
         let mut operator = Operator::new();
         let first = operator.look(true, days(0));
         let subject = Subject { dns_names: vec!["other".to_owned()], ..subject() };
@@ -398,10 +402,10 @@ mod tests {
         assert_ne!(next.bundle.certificate, first.certificate);
     }
 
-    /// Nodes take up what they are given one after the other, and have to understand each other meanwhile. Each look is of
-    /// another operator, which knows what the last has written and nothing else.
+    /// Nodes reload their credentials at different times, so consecutive steps must be compatible. Each step depends only on the
+    /// stored result of the previous one, as after an operator restart.
     #[test]
-    fn a_new_authority_comes_in_steps_that_all_nodes_take() {
+    fn ca_rotation_proceeds_in_compatible_steps() {
         let mut operator = Operator::new();
         let mut given = vec![operator.look(true, days(0))];
         let Operator { members, .. } = operator;
@@ -436,9 +440,9 @@ mod tests {
         assert_eq!(operator.look(true, days(22)).ring_keys.lines().count(), 1);
     }
 
-    /// Guests have to be understood by all nodes at any time of such a change, and have a certificate for the longest restore.
+    /// All nodes must accept guests at every step of a CA rotation, and a guest's certificate must outlast the longest restore.
     #[test]
-    fn guests_are_let_in_while_the_authority_changes() {
+    fn guests_can_authenticate_throughout_ca_rotation() {
         let mut operator = Operator::new();
         let guest = |operator: &Operator, before: Option<&Bundle>, now| {
             let members = &operator.members.as_ref().unwrap().bundle;
@@ -464,7 +468,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_is_away_for_good_is_not_waited_for_until_certificates_run_out() {
+    fn ca_rotation_stops_waiting_for_a_down_node_before_certificates_expire() {
         let mut operator = Operator::new();
         let old = operator.look(true, days(0));
         let Operator { members, .. } = operator;

@@ -1,4 +1,4 @@
-//! What is worth an Event: not each epoch, but each thing that a person would want to have been told.
+//! Kubernetes Events. They report the changes that matter to an administrator, not every epoch.
 
 use crate::crd::{JobPhase, JobStatus};
 use crate::jobs::JobReport;
@@ -7,7 +7,7 @@ use dynamo::ring::{MemberState, Ring};
 use kube::runtime::events::{Event, EventType};
 use uuid::Uuid;
 
-/// The Events of an action that was performed.
+/// Returns the Events for a completed action.
 #[must_use]
 pub fn of_action(action: &Action, observed: &Observed, cluster: &str) -> Vec<Event> {
     match action {
@@ -76,7 +76,7 @@ pub fn of_action(action: &Action, observed: &Observed, cluster: &str) -> Vec<Eve
     }
 }
 
-/// The Events of backups and restores that have ended between two reports.
+/// Returns the Events for backups and restores that finished between two reports.
 #[must_use]
 pub fn of_jobs(before: &JobReport, after: &JobReport) -> Vec<Event> {
     let said = |job: &JobStatus| job.message.clone().unwrap_or_else(|| "it gave no reason".to_owned());
@@ -149,13 +149,13 @@ fn normal(reason: &str, note: String) -> Event {
     event(EventType::Normal, reason, note)
 }
 
-/// An Event about something that a person should look at.
+/// Returns a warning Event, for something that needs an administrator's attention.
 #[must_use]
 pub fn warning(reason: &str, note: String) -> Event {
     event(EventType::Warning, reason, note)
 }
 
-/// Notes are cut at the 1024 bytes that the API allows.
+/// Builds an Event. The note is truncated to stay below the API's limit of 1024 bytes.
 fn event(type_: EventType, reason: &str, mut note: String) -> Event {
     while note.len() > 1000 {
         note.pop();

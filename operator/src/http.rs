@@ -1,4 +1,4 @@
-//! `/metrics`, `/healthz` and `/readyz`.
+//! The operator's HTTP endpoints: `/metrics`, `/healthz` and `/readyz`.
 
 use crate::api_server::LastAnswer;
 use crate::metrics::Metrics;
@@ -19,31 +19,31 @@ use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
-/// Most connections; a new one takes the place of the oldest, so that those who only connect do not keep probes out.
+/// Maximum number of connections. A new connection evicts the oldest, so that idle connections cannot block probes.
 const CONNECTIONS_MAX: usize = 64;
-/// The operator is not ready once the API server has not answered for so long.
+/// The operator becomes unready if the API server has not responded for this long.
 const UNANSWERED_MAX: Duration = Duration::from_secs(30);
-/// Pause when no connection can be accepted, such as for want of file descriptors.
+/// Backoff after a failed accept, for example when file descriptors run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// What the pages tell.
+/// The state that the endpoints report.
 #[derive(Clone, Debug, Default)]
 pub struct Pages {
     /// The metrics.
     pub metrics: Arc<Metrics>,
-    /// Whether the API server has answered once, and the operator acts or stands by.
+    /// Whether the API server has responded at least once, so that the operator is the leader or a candidate.
     pub ready: Arc<AtomicBool>,
-    /// When it last did.
+    /// When the API server last responded.
     pub last_answer: LastAnswer,
 }
 
-/// Listens for those who ask for the pages. `[::]` is every address, those of IPv4 too.
+/// Binds the HTTP listener. `[::]` listens on all IPv6 and IPv4 addresses.
 ///
 /// # Errors
-/// When the address cannot be bound.
+/// Fails if the address cannot be bound.
 pub async fn listen(address: SocketAddr) -> std::io::Result<TcpListener> {
     match TcpListener::bind(address).await {
-        // A host without IPv6 has other addresses all the same.
+        // Fall back to IPv4 on a host without IPv6.
         Err(_) if address.ip() == Ipv6Addr::UNSPECIFIED => {
             TcpListener::bind((Ipv4Addr::UNSPECIFIED, address.port())).await
         }
@@ -51,7 +51,7 @@ pub async fn listen(address: SocketAddr) -> std::io::Result<TcpListener> {
     }
 }
 
-/// Serves the pages until `stop` is done.
+/// Serves the endpoints until `stop` completes.
 pub async fn serve(listener: TcpListener, pages: Pages, stop: impl Future<Output = ()> + Send + 'static) {
     let router = Router::new()
         .route("/metrics", get(metrics))
@@ -101,7 +101,7 @@ mod tests {
     use tokio::net::TcpStream;
 
     #[tokio::test]
-    async fn connections_that_ask_nothing_do_not_keep_a_probe_out() {
+    async fn idle_connections_do_not_block_probes() {
         let listener = listen("[::]:0".parse().unwrap()).await.unwrap();
         let address = (Ipv4Addr::LOCALHOST, listener.local_addr().unwrap().port());
         tokio::spawn(serve(listener, Pages::default(), std::future::pending()));

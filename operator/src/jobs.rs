@@ -1,6 +1,6 @@
-//! Backups and restores of a cluster: which Jobs there have to be, and what the status says of them. Pure.
+//! Plans a cluster's backup and restore Jobs, and computes their status. Performs no I/O.
 //!
-//! What is asked for once is done once, whatever becomes of its Job: that it was begun, or is complete, is in the status.
+//! The status records that a one-off operation has started or completed, so deleting its Job does not repeat it.
 
 use crate::build::{self, BUILT_FROM, Defaults, Purpose, RequestError};
 use crate::crd::{
@@ -15,8 +15,8 @@ use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 use std::collections::BTreeMap;
 
-/// Whether there is anything to be looked after: most clusters have neither backups nor restores. But an earlier one of the same name
-/// may have left some.
+/// Returns whether Jobs need to be reconciled, which most clusters can skip. A new cluster always checks, because an earlier
+/// cluster with the same name may have left Jobs behind.
 #[must_use]
 pub fn may_have_jobs(cluster: &KeyValueCluster) -> bool {
     let status = cluster.status.clone().unwrap_or_default();
@@ -32,39 +32,39 @@ pub fn may_have_jobs(cluster: &KeyValueCluster) -> bool {
         || asked && !answered
 }
 
-/// What has to be written.
+/// The changes to make to Jobs and the `CronJob`.
 #[derive(Debug, Default)]
 pub struct JobPlan {
-    /// The `CronJob` as it has to be, if it is another.
+    /// The `CronJob` to apply, if it needs to be written.
     pub cron_job: Option<CronJob>,
-    /// Whether there is a `CronJob` that nobody asks for any more.
+    /// Whether to delete a `CronJob` that the spec no longer requires.
     pub remove_cron_job: bool,
-    /// Jobs that have to be made.
+    /// Jobs to create.
     pub create: Vec<Job>,
-    /// Jobs that nobody asks for any more, by name and UID.
+    /// Jobs to delete, by name and UID.
     pub delete: Vec<(String, String)>,
 }
 
-/// What the spec and the request ask for.
+/// The desired Jobs, from the spec and the request annotation.
 #[derive(Debug, Default)]
 pub struct Asked {
-    /// The `CronJob`.
+    /// The backup `CronJob`.
     pub cron_job: Option<CronJob>,
-    /// Jobs that are made once.
+    /// The one-off Jobs.
     pub jobs: BTreeMap<Purpose, Job>,
-    /// The request that cannot be carried out.
+    /// The ID and error of a request that cannot be executed.
     pub failed: Option<(String, RequestError)>,
 }
 
 impl Asked {
-    /// What this cluster asks for.
+    /// Builds the desired Jobs of a cluster.
     #[must_use]
     pub fn of(cluster: &KeyValueCluster, defaults: &Defaults) -> Self {
         let (jobs, failed) = build::jobs(cluster, defaults);
         Self { cron_job: build::cron_job(cluster, defaults), jobs, failed }
     }
 
-    /// Whether any pod is to be a guest of the cluster.
+    /// Returns whether any Job or `CronJob` is desired, so that guest credentials are needed.
     #[must_use]
     pub fn has_guests(&self) -> bool {
         self.cron_job.is_some() || !self.jobs.is_empty()
@@ -75,8 +75,8 @@ impl Asked {
     }
 }
 
-/// Compares what there is with what is asked for. `has_ring`: there is something to restore into. `again`: objects are due to be written
-/// again, which undoes what somebody else has changed in them.
+/// Compares the observed Jobs with the desired ones. A restore starts only if `has_ring` is true. `again` reapplies the `CronJob`
+/// even if its fingerprint matches, which reverts manual edits.
 #[must_use]
 pub fn plan(cluster: &KeyValueCluster, asked: &Asked, seen: &SeenJobs, has_ring: bool, again: bool) -> JobPlan {
     let status = cluster.status.clone().unwrap_or_default();
@@ -94,7 +94,7 @@ pub fn plan(cluster: &KeyValueCluster, asked: &Asked, seen: &SeenJobs, has_ring:
     let is_there = |job: &Job| seen.jobs.iter().any(|seen| seen.name == job.name_any());
     let create = asked.jobs.iter().filter(|(purpose, job)| is_due(purpose) && !is_there(job));
     let is_asked = |seen: &SeenJob| asked.jobs.values().any(|job| job.name_any() == seen.name);
-    // A backup that has begun may be completed; a restore that nobody wants any more is not to go on.
+    // A backup that is no longer requested may finish, but such a restore must stop.
     let is_over =
         |seen: &SeenJob| seen.once && !is_asked(seen) && (seen.status.phase.is_final() || seen.task == "restore");
     let ends = |seen: &&SeenJob| is_over(seen) || given_up(cluster, seen).is_some();
@@ -108,7 +108,8 @@ pub fn plan(cluster: &KeyValueCluster, asked: &Asked, seen: &SeenJobs, has_ring:
     }
 }
 
-/// A Job that restored something else and whose pod may still write, or is yet to be made.
+/// Returns the Job of a different restore that may still write to the cluster, because its pod is running or has yet to be
+/// created.
 fn earlier_restore<'a>(asked: &Asked, seen: &'a SeenJobs) -> Option<&'a String> {
     let name = asked.name(Purpose::Restore);
     let is_under_way = |job: &&SeenJob| job.once && job.task == "restore" && !job.status.phase.is_final();
@@ -116,41 +117,41 @@ fn earlier_restore<'a>(asked: &Asked, seen: &'a SeenJobs) -> Option<&'a String> 
     seen.restoring.iter().chain(under_way).find(|job| Some(*job) != name.as_ref())
 }
 
-/// Whether the restore that the cluster began with is complete.
+/// Returns whether the initial restore has completed.
 fn is_restored(cluster: &KeyValueCluster) -> bool {
     let restore = cluster.status.as_ref().and_then(|status| status.restore.as_ref());
     restore.is_some_and(|restore| restore.job.phase == JobPhase::Succeeded)
 }
 
-/// What the status says of backups and restores.
+/// The part of the status that covers backups and restores.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct JobReport {
-    /// Of backups.
+    /// Status of backups.
     pub backup: Option<BackupStatus>,
-    /// Of the restore that the cluster began with.
+    /// Status of the initial restore.
     pub restore: Option<RestoreStatus>,
-    /// Of the last request.
+    /// Status of the latest request.
     pub request: Option<RequestStatus>,
 }
 
 impl JobReport {
-    /// What was reported before, as it is when nothing was looked at.
+    /// Returns the report from the previous status, which is used if the Jobs are not observed.
     #[must_use]
     pub fn before(cluster: &KeyValueCluster) -> Self {
         let status = cluster.status.clone().unwrap_or_default();
-        // That clients wait has to be known from the first round on, also if nothing can be read or made: once there is a ring, a cluster
-        // without this looks like one that has served before.
+        // Record that clients are blocked in the very first reconciliation, even if Jobs cannot be read or created. Otherwise,
+        // once it has a ring, the cluster would look like one that has already served clients.
         Self { backup: status.backup, restore: status.restore.or_else(|| begun(cluster)), request: status.request }
     }
 
-    /// Puts it into the status of the same round.
+    /// Returns `status` with this report merged into it.
     #[must_use]
     pub fn added_to(&self, status: KeyValueClusterStatus) -> KeyValueClusterStatus {
         let Self { backup, restore, request } = self.clone();
         KeyValueClusterStatus { backup, restore, request, ..status }
     }
 
-    /// Whether a Job is under way, so that there will soon be something new to say.
+    /// Returns whether a Job is in progress, so that its status will change soon.
     #[must_use]
     pub fn is_busy(&self) -> bool {
         let backup = self.backup.as_ref().and_then(|backup| backup.running.as_ref());
@@ -159,7 +160,7 @@ impl JobReport {
         backup.into_iter().chain(others.into_iter().flatten()).any(|job| !job.phase.is_final())
     }
 
-    /// Why clients wait, and for what the restore does that the spec asks for.
+    /// Returns the reasons why clients are blocked, or why the restore in the spec has not completed.
     #[must_use]
     pub fn waiting(&self, cluster: &KeyValueCluster) -> Vec<Reason> {
         let taken_over = build::taken_over(cluster).map(|by| Reason::TakenOver { by: by.clone() });
@@ -192,7 +193,7 @@ impl JobReport {
     }
 }
 
-/// What there is to report after a round. `seen`: with the Jobs that the round has made.
+/// Computes the report at the end of a reconciliation. `seen` must include the Jobs that were just created.
 #[must_use]
 pub fn report(cluster: &KeyValueCluster, asked: &Asked, seen: &SeenJobs, now: Timestamp) -> JobReport {
     JobReport {
@@ -205,21 +206,21 @@ pub fn report(cluster: &KeyValueCluster, asked: &Asked, seen: &SeenJobs, now: Ti
 fn backup(cluster: &KeyValueCluster, asked: &Asked, seen: &SeenJobs, now: Timestamp) -> Option<BackupStatus> {
     let before = cluster.status.as_ref().and_then(|status| status.backup.clone());
     let Some(spec) = &cluster.spec.backup else {
-        // As long as there is something to be removed, it is not forgotten.
+        // Keep the status until the `CronJob` is deleted, so that `may_have_jobs` stays true.
         return before.filter(|_| seen.cron_job.is_some());
     };
     let before = before.unwrap_or_default();
     let backups: Vec<JobStatus> =
         seen.jobs.iter().filter(|job| job.task == "backup").map(|job| told(cluster, job, now)).collect();
     let backups = || backups.iter();
-    // What is known of a Job stays: its pod, which has told it, may be gone.
+    // Prefer the recorded result of a Job, because the pod that reported it may be gone.
     let last = |phase: JobPhase, known: Option<JobStatus>| {
         let is_new = |job: &&JobStatus| known.as_ref().is_none_or(|known| known.job != job.job);
         let ended = backups().filter(|job| job.phase == phase).filter(is_new).cloned().chain(known.clone());
         ended.max_by_key(|job| job.finished_at.as_ref().map(|time| time.0))
     };
     let last_success = last(JobPhase::Succeeded, before.last_success);
-    // While clients wait, the schedule is suspended. It begins anew then.
+    // The schedule is suspended while clients are blocked, and `since` is reset when it resumes.
     let is_suspended = build::clients_wait(cluster);
     let since = before.since.filter(|_| !is_suspended).unwrap_or(Time(now));
     let newest =
@@ -240,7 +241,7 @@ fn backup(cluster: &KeyValueCluster, asked: &Asked, seen: &SeenJobs, now: Timest
     })
 }
 
-/// The restore that the spec asks for, before it has a Job.
+/// Returns the status of the restore in the spec before its Job exists.
 fn begun(cluster: &KeyValueCluster) -> Option<RestoreStatus> {
     let from = cluster.spec.restore.as_ref()?.from.clone();
     let message = Some("it begins once the cluster has a ring".to_owned());
@@ -248,8 +249,8 @@ fn begun(cluster: &KeyValueCluster) -> Option<RestoreStatus> {
     Some(RestoreStatus { from, clients_wait: build::clients_wait(cluster), up_to: None, job })
 }
 
-/// Why a Job is deleted before its end, if so. Its pod may run on, and writes into a folder that no other Job uses. That of a restore would
-/// write into the cluster, beside the next one.
+/// Returns why an unfinished Job must be aborted, if it must. Its pod may keep running. This is harmless for a backup, which has
+/// its own directory. A restore is never aborted here, because its pod would write to the cluster concurrently with the next one.
 fn given_up(cluster: &KeyValueCluster, job: &SeenJob) -> Option<&'static str> {
     if job.status.phase.is_final() || job.task == "restore" {
         return None;
@@ -265,7 +266,7 @@ fn given_up(cluster: &KeyValueCluster, job: &SeenJob) -> Option<&'static str> {
     )
 }
 
-/// What there is to say of a Job.
+/// Returns the status to report for a Job. An aborted Job is reported as failed.
 fn told(cluster: &KeyValueCluster, job: &SeenJob, now: Timestamp) -> JobStatus {
     let status = job.status.clone();
     let Some(why) = given_up(cluster, job) else { return status };
@@ -288,16 +289,17 @@ fn restore(cluster: &KeyValueCluster, asked: &Asked, seen: &SeenJobs) -> Option<
         JobStatus { message, ..JobStatus::default() }
     };
     let job = found.map_or_else(waiting, |found| found.status.clone());
-    // What its pod has told stays true while there is another one.
+    // The recovery point remains valid while the pod that reported it is being replaced.
     let up_to = job.up_to.clone().or_else(|| before.and_then(|before| before.up_to));
     Some(RestoreStatus { up_to, job: JobStatus { up_to: None, ..job }, ..begun.clone() })
 }
 
-/// What becomes of a restore that nobody asks for any more. `None`: clients are let in with what the cluster holds.
+/// Returns the status of an unfinished restore that was removed from the spec. `None` admits clients to whatever data the cluster
+/// has.
 fn given_up_restore(before: RestoreStatus, earlier: Option<&String>) -> Option<RestoreStatus> {
     let job = match earlier {
         _ if !before.clients_wait => return None,
-        // It may be made equal to another backup just now.
+        // A standby may be in the middle of applying a backup, so it must stay closed.
         _ if before.up_to.is_some() => JobStatus {
             phase: JobPhase::Failed,
             message: Some(
@@ -340,7 +342,7 @@ fn request(cluster: &KeyValueCluster, asked: &Asked, seen: &SeenJobs, now: Times
             let job = JobStatus { job: name, ..failed("its Job was deleted before it was done".to_owned()) };
             Some(RequestStatus { id: request.id, job })
         }
-        // It was not made: the cluster is paused, or the API server has refused it.
+        // The Job was not created, because the cluster is paused or the API server rejected it.
         (None, None) => before,
     }
 }

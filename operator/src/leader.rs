@@ -1,8 +1,8 @@
-//! At most one operator acts: the one that holds the lease.
+//! Leader election: only the operator that holds the Lease reconciles.
 //!
-//! Should two ever act at once, as after a pause of the holder, they still cannot undo each other: rings are written
-//! by compare-and-swap, pods and volumes are deleted by UID, and pods are let go only against the very version of
-//! the `StatefulSet` that was observed.
+//! Two operators may still act concurrently, for example after the leader was paused. This is safe: rings are written with
+//! compare-and-swap, pods and volumes are deleted by UID, and scaling in requires the observed resource version of the
+//! `StatefulSet`.
 
 use crate::api_server::LastAnswer;
 use kube::Client;
@@ -11,17 +11,17 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-/// How long a lease lasts unless it is renewed.
+/// Duration of the lease.
 const LEASE_SECONDS: u64 = 15;
-/// How long before its end it is renewed: there is time for another attempt if a connection has died.
+/// How long before expiry the lease is renewed. This leaves time for a retry if a connection has failed.
 const RENEWAL_SECONDS: u64 = 10;
-/// How long a request about the lease may take.
+/// Timeout for lease requests.
 pub const LEASE_REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
-/// Who waits for the lease asks for it at least as often as it lasts. After so long without success it may have been deleted, and
-/// only a new start creates it.
+/// A candidate gives up after this long without a successful response. It polls at least once per lease duration, so the Lease
+/// may have been deleted, and only a restart recreates it.
 const UNANSWERED_MAX: Duration = Duration::from_secs(60);
 
-/// The lease, and the task that keeps it.
+/// A leader election candidate, with the task that acquires and renews the lease.
 pub struct Leadership {
     holds: watch::Receiver<bool>,
     last_answer: LastAnswer,
@@ -29,10 +29,10 @@ pub struct Leadership {
 }
 
 impl Leadership {
-    /// Begins to contend for the lease. `last_answer`: to requests of this client.
+    /// Starts competing for the lease. `last_answer` must track the responses to `client`.
     ///
     /// # Errors
-    /// When cannot read or create the lease.
+    /// Fails if the lease cannot be read or created.
     pub async fn contend(
         client: Client,
         last_answer: LastAnswer,
@@ -51,7 +51,8 @@ impl Leadership {
         Ok(Self { holds, last_answer, keeper })
     }
 
-    /// Waits until the lease is held. Returns `false` when it never will be: its keeper has given up, or asks in vain.
+    /// Waits until this operator holds the lease. Returns `false` if it never will, because the lease task has exited or its
+    /// requests keep failing.
     pub async fn won(&mut self) -> bool {
         tokio::select! {
             held = self.holds.wait_for(|holds| *holds) => held.is_ok(),
@@ -59,19 +60,19 @@ impl Leadership {
         }
     }
 
-    /// A future that is done when the lease is lost, or may be since it could not be renewed.
+    /// Returns a future that completes when the lease is lost, or may have expired because it could not be renewed.
     pub fn lost(&self) -> impl Future<Output = ()> + Send + 'static {
         let (mut holds, last_answer) = (self.holds.clone(), self.last_answer.clone());
         async move {
             tokio::select! {
-                // An error means that the keeper is gone, and the lease with it.
+                // An error means that the lease task has exited, so the lease is lost too.
                 _ = holds.wait_for(|holds| !*holds) => {}
                 () = last_answer.missing_for(Duration::from_secs(LEASE_SECONDS)) => {}
             }
         }
     }
 
-    /// Gives the lease back, so that another operator need not wait for its end.
+    /// Releases the lease, so that another operator need not wait for it to expire.
     pub async fn release(self) {
         drop(self.holds);
         match self.keeper.await {
@@ -93,7 +94,7 @@ mod tests {
     use std::convert::Infallible;
 
     #[tokio::test(start_paused = true)]
-    async fn a_lease_that_is_asked_for_in_vain_is_not_waited_for() {
+    async fn candidate_gives_up_without_successful_lease_responses() {
         let spec = json!({
             "holderIdentity": "other", "leaseDurationSeconds": 15, "renewTime": "2100-01-01T00:00:00.000000Z",
         });
@@ -103,7 +104,7 @@ mod tests {
             async move { Ok::<_, Infallible>(answer) }
         });
         let client = Client::new(service, "default");
-        // Of another client: these requests succeed, and count for nothing.
+        // Not connected to `client`, so that no response is ever recorded.
         let last_answer = LastAnswer::default();
         let leadership = Leadership::contend(client, last_answer, "default", "lease", "this");
         assert!(!leadership.await.unwrap().won().await);

@@ -1,9 +1,16 @@
-//! The Annulus operator: reconciles a `KeyValueCluster` into a `StatefulSet` of nodes, and hands them the ring.
+//! The Annulus operator. It reconciles a `KeyValueCluster` into a `StatefulSet` of nodes, and sends them the ring.
 //!
-//! One round reads as a sentence: [`observe`] the objects, the pods and what every node says of itself; [`validate`]
-//! the spec; [`build`] the objects it stands for; plan at most one next action by [`annulus_planner`]; [`apply`] it; report the
-//! [`status`]. The planner, `build`, `validate` and `status` are pure. All that must outlive a round is in the objects, so
-//! an operator that dies at any moment is replaced by one that goes on. Beside these rounds, [`users`] are looked after.
+//! Each reconciliation, called a round in the code, has six steps:
+//!
+//! 1. [`observe`] the objects, the pods, and the status of each node.
+//! 2. [`validate`] the spec.
+//! 3. [`build`] the desired objects.
+//! 4. Plan at most one action, with [`annulus_planner`].
+//! 5. [`apply`] the action.
+//! 6. Update the [`status`].
+//!
+//! The planner, `build`, `validate` and `status` perform no I/O. All durable state is in Kubernetes objects, so the operator can
+//! crash at any point and its replacement continues. A separate loop reconciles [`users`].
 #![forbid(unsafe_code)]
 
 pub mod api_server;

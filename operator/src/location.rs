@@ -1,30 +1,30 @@
-//! Where backups are, or a Redis that runs, as a spec says it and as the program in the Job's pod takes it.
+//! Parses the URL of a backup location or a running Redis server, and translates it for the Job's pod.
 
-/// Where the volume claim of a `pvc://` location is mounted.
+/// Mount path of the PVC of a `pvc://` location.
 pub const CLAIM_DIRECTORY: &str = "/backup";
 
-/// Most characters of a backup's name.
+/// Maximum length of a backup name.
 const NAME_LENGTH_MAX: usize = 63;
 
-/// A place of backups.
+/// A backup location or a running Redis server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Location {
-    /// For the program.
+    /// The URL to pass to `annulus-node`.
     pub url: String,
-    /// The volume claim that its pod mounts, if the backups are on one.
+    /// The PVC that the pod must mount, for a `pvc://` location.
     pub claim: Option<String>,
 }
 
-/// A text that names no place of backups.
+/// A string that is not a valid location.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0:?} is not s3://BUCKET/FOLDER, gs://BUCKET/FOLDER, az://CONTAINER/FOLDER or pvc://CLAIM/FOLDER")]
 pub struct LocationError(pub String);
 
 impl Location {
-    /// Reads what a spec says.
+    /// Parses a backup location.
     ///
     /// # Errors
-    /// [`LocationError`] when it is no place of backups.
+    /// Fails with [`LocationError`] if `text` is not a valid backup location.
     pub fn parse(text: &str) -> Result<Self, LocationError> {
         let refused = || LocationError(text.to_owned());
         let (scheme, rest) = text.split_once("://").ok_or_else(refused)?;
@@ -47,11 +47,11 @@ impl Location {
         }
     }
 
-    /// The same of what a cluster may begin with: also a server that runs, `redis://HOST:PORT` or `rediss://HOST:PORT`. A password in it
-    /// is refused, since many may read a spec.
+    /// Parses the source of an initial restore: a backup location, or a running server at `redis://HOST:PORT` or
+    /// `rediss://HOST:PORT`. A password in the URL is rejected, because many users can read the spec.
     ///
     /// # Errors
-    /// [`LocationError`] when it is neither.
+    /// Fails with [`LocationError`] if `text` is neither.
     pub fn of_data(text: &str) -> Result<Self, LocationError> {
         let place = Self { url: text.to_owned(), claim: None };
         if !place.is_server() {
@@ -65,14 +65,14 @@ impl Location {
         if works { Ok(place) } else { Err(LocationError(text.to_owned())) }
     }
 
-    /// Whether it is a server that runs, and no place of files.
+    /// Returns whether this is a running Redis server instead of a backup location.
     #[must_use]
     pub fn is_server(&self) -> bool {
         self.url.starts_with("redis://") || self.url.starts_with("rediss://")
     }
 }
 
-/// Whether a backup can have this name.
+/// Returns whether `text` is a valid backup name.
 #[must_use]
 pub fn is_name(text: &str) -> bool {
     let inner = |letter: char| letter.is_ascii_alphanumeric() || "-._".contains(letter);
@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn places_are_read_as_the_program_takes_them() {
+    fn locations_are_translated_for_the_job() {
         let cases = [
             ("s3://backups/demo", "s3://backups/demo", None),
             ("gs://backups", "gs://backups", None),
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_those_of_files_on_any_system() {
+    fn backup_names_are_portable_file_names() {
         let longest = "a".repeat(63);
         for name in ["before-2.0", "7", "2026-01-01_03.00", longest.as_str()] {
             assert!(is_name(name), "{name}");
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn other_texts_are_refused() {
+    fn invalid_locations_are_rejected() {
         let cases = [
             "",
             "backups",
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_may_begin_with_a_server_whose_password_is_elsewhere() {
+    fn restore_source_can_be_a_redis_url_without_a_password() {
         for text in ["redis://old", "rediss://me@old.shop.svc:6380", "s3://backups/old/dump.rdb"] {
             assert!(Location::of_data(text).is_ok_and(|place| place.url == text), "{text:?}");
         }

@@ -1,4 +1,4 @@
-//! The operator's own metrics, in the text format of Prometheus.
+//! The operator's metrics, in the Prometheus text format.
 
 use crate::crd::{BackupStatus, JobPhase, JobStatus, KeyValueClusterStatus};
 use annulus_planner::Reason;
@@ -27,11 +27,11 @@ struct WaitLabels {
     namespace: String,
     name: String,
     reason: String,
-    /// Whether a person has to do something: alerts ask for this.
+    /// Whether manual action is needed. Alerts select on this label.
     needs_help: String,
 }
 
-/// Everything that is counted.
+/// All metrics of the operator.
 #[derive(Debug)]
 pub struct Metrics {
     registry: Registry,
@@ -48,7 +48,7 @@ pub struct Metrics {
     backup_due: Family<ClusterLabels, Gauge>,
     restore_up_to: Family<ClusterLabels, Gauge>,
     waiting: Family<WaitLabels, Gauge>,
-    /// Reasons last seen of each cluster, so that those that are gone can be taken back.
+    /// The wait reasons last exported for each cluster, so that stale series can be removed.
     reasons: Mutex<BTreeMap<ClusterLabels, BTreeSet<WaitLabels>>>,
     leader: Gauge,
 }
@@ -120,19 +120,19 @@ impl Default for Metrics {
 }
 
 impl Metrics {
-    /// Counts one round.
+    /// Records one reconciliation.
     pub fn round(&self, cluster: &ClusterLabels, took: Duration, failed: bool) {
         self.reconciles.get_or_create(cluster).inc();
         self.errors.get_or_create(cluster).inc_by(u64::from(failed));
         self.duration.observe(took.as_secs_f64());
     }
 
-    /// Takes over what a round has found.
+    /// Updates a cluster's gauges from the result of a reconciliation.
     pub fn found(&self, cluster: &ClusterLabels, status: &KeyValueClusterStatus, waiting: &[Reason]) {
         let epoch = status.ring.as_ref().map_or(0, |ring| ring.epoch);
         self.epoch.get_or_create(cluster).set(epoch);
         self.ready.get_or_create(cluster).set(status.ready_replicas.into());
-        // Without a ring in its ConfigMap the nodes serve on.
+        // Only a lost quorum counts as unavailable. Nodes keep serving if the ring's ConfigMap is missing.
         let is_cut_off = |condition: &Condition| condition.reason == "PartitionsWithoutQuorum";
         self.available.get_or_create(cluster).set((!status.conditions.iter().any(is_cut_off)).into());
         let (left, moved) = match (&status.rebalance, &status.last_rebalance) {
@@ -165,7 +165,7 @@ impl Metrics {
         }
     }
 
-    /// Times of backups; none where none are asked for.
+    /// Updates the backup timestamps, or removes them if backups are not configured.
     fn found_backups(&self, cluster: &ClusterLabels, backup: Option<&BackupStatus>) {
         let seconds = |time: Option<&Time>| time.map(|time| time.0.as_second());
         let ended =
@@ -182,7 +182,7 @@ impl Metrics {
         }
     }
 
-    /// Forgets a cluster that was deleted.
+    /// Removes the series of a deleted cluster.
     pub fn forget(&self, cluster: &ClusterLabels) {
         self.reconciles.remove(cluster);
         self.errors.remove(cluster);
@@ -197,15 +197,15 @@ impl Metrics {
         }
     }
 
-    /// Whether this operator acts.
+    /// Records whether this operator is the leader.
     pub fn leads(&self, leads: bool) {
         self.leader.set(leads.into());
     }
 
-    /// Everything as text.
+    /// Encodes all metrics as text.
     ///
     /// # Errors
-    /// When the text cannot be written, which no input causes.
+    /// Fails if encoding fails, which does not depend on any input.
     pub fn text(&self) -> Result<String, std::fmt::Error> {
         let mut text = String::new();
         prometheus_client::encoding::text::encode(&mut text, &self.registry)?;

@@ -1,4 +1,4 @@
-//! What the operator says to nodes, and who it is to them.
+//! The operator's gRPC client for nodes, and its credentials.
 
 use crate::build::PEER_PORT;
 use annulus_pki::{Authority, Bundle, Identity, PkiError, RingKeys, RingSigner, Role, Subject, UnixTime};
@@ -16,29 +16,29 @@ use tokio_rustls::TlsConnector;
 use tonic::transport::{Channel, Endpoint, Uri};
 use tower::service_fn;
 
-/// What the operator speaks to the nodes of one cluster with.
+/// The operator's credentials for one cluster.
 pub struct Credentials {
-    /// For connections to them.
+    /// TLS configuration with the operator's certificate.
     pub client: Arc<ClientConfig>,
-    /// For connections by which they are only asked how they are.
+    /// TLS configuration for status requests, which also works during a CA rotation.
     pub reader: Arc<ClientConfig>,
-    /// Whether their certificates are still those of an earlier authority.
+    /// Whether the nodes' certificates are still from the previous CA.
     pub authority_is_new: bool,
-    /// What they were given.
+    /// The nodes' credentials.
     pub members: Bundle,
-    /// What their rings are signed with.
+    /// The key that signs new rings.
     pub signer: RingSigner,
-    /// What their rings may have been signed with.
+    /// The public keys that are accepted for ring signatures.
     pub ring_keys: RingKeys,
-    /// Whether the rings that nodes hold are taken whoever has signed them, since a person has said so.
+    /// Whether an administrator has chosen to trust the nodes' rings regardless of their signatures.
     pub nodes_trusted: bool,
 }
 
 impl Credentials {
-    /// The operator's own, for a day, among the members that were given this bundle.
+    /// Issues the operator a certificate that is valid for one day, for connecting to nodes that have the bundle `members`.
     ///
     /// # Errors
-    /// [`PkiError`] when the keys cannot be used.
+    /// Fails with [`PkiError`] if the keys are invalid.
     pub fn new(
         cluster: &str,
         authority: &Authority,
@@ -48,13 +48,13 @@ impl Credentials {
     ) -> Result<Self, PkiError> {
         let subject = Subject { role: Role::Operator, dns_names: Vec::new(), addresses: Vec::new() };
         let own = Bundle {
-            // Nodes may still have certificates of the authority before.
+            // Nodes may still have certificates from the previous CA.
             authorities: members.authorities.clone(),
             ..Bundle::issue(authority, &signer, &subject, now, DAY)?
         };
         let client = |bundle| Ok::<_, PkiError>(Arc::new(Identity::new(cluster, bundle, now)?.member_client()?));
         let authority_is_new = !is_issued_by(cluster, authority, members, now);
-        // Nodes that have yet to hear of a new authority let in each other, and tell each other how they are.
+        // Nodes that do not trust the new CA yet still accept each other, so use their certificate for status requests.
         let reader = client(if authority_is_new { members } else { &own })?;
         let (client, ring_keys) = (client(&own)?, RingKeys::parse(&members.ring_keys)?);
         let members = members.clone();
@@ -62,36 +62,36 @@ impl Credentials {
     }
 }
 
-/// Whether a certificate is this authority's, and valid now.
+/// Returns whether the bundle's certificate was issued by `authority` and is valid at `now`.
 #[must_use]
 pub fn is_issued_by(cluster: &str, authority: &Authority, bundle: &Bundle, now: UnixTime) -> bool {
     let alone = Bundle { authorities: authority.certificate().to_owned(), ..bundle.clone() };
     Identity::new(cluster, &alone, now).is_ok()
 }
 
-/// A request to a node that failed. Whether a ring that was to be installed is installed is not known.
+/// A request to a node failed. If it was sending a ring, the node may or may not have installed it.
 #[derive(Debug, thiserror::Error)]
 pub enum NodeError {
-    /// No connection.
+    /// The connection failed.
     #[error("no connection to {address}: {source}")]
     Connect {
-        /// Of the node.
+        /// Address of the node.
         address: SocketAddr,
-        /// Why.
+        /// The underlying error.
         source: tonic::transport::Error,
     },
-    /// The node refused or failed.
+    /// The node returned an error.
     #[error("{address} answered {}: {}", .status.code(), .status.message())]
     Refused {
-        /// Of the node.
+        /// Address of the node.
         address: SocketAddr,
-        /// With what.
+        /// The gRPC status.
         status: Box<tonic::Status>,
     },
-    /// No answer in time.
+    /// The request timed out.
     #[error("no answer within {} ms", .0.as_millis())]
     Timeout(Duration),
-    /// There is nothing to speak to nodes with.
+    /// The operator has no credentials for the cluster.
     #[error("the operator has no credentials for this cluster")]
     NoCredentials,
     /// A ring could not be signed.
@@ -99,25 +99,26 @@ pub enum NodeError {
     Sign(#[from] PkiError),
 }
 
-/// The control interface of nodes, over gRPC and mutual TLS. Every request has its own connection, so that none outlives its pod.
+/// Client for the nodes' control API, over gRPC with mutual TLS. Each request uses a new connection, so that no connection
+/// outlives its pod.
 #[derive(Clone)]
 pub struct GrpcNodes {
-    /// How long a request may take, the connection included.
+    /// Timeout for a request, including the connection setup.
     pub timeout: Duration,
-    /// Who the operator is to the nodes; `None`: it has no way to say, and speaks to none.
+    /// The operator's credentials. With `None`, all requests fail.
     pub credentials: Option<Arc<Credentials>>,
 }
 
-/// Largest answer that is read: a ring of 16384 partitions, in full motion, is below 1 MiB.
+/// Maximum response size. A ring with 16384 partitions is below 1 MiB, even if all of them are moving.
 const ANSWER_BYTES_MAX: usize = 8 << 20;
-/// How long the operator's own certificate is valid.
+/// Validity period of the operator's certificate.
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
 impl GrpcNodes {
-    /// What the node says of itself.
+    /// Returns the node's status.
     ///
     /// # Errors
-    /// [`NodeError`] when it does not answer in time, or there are no credentials.
+    /// Fails with [`NodeError`] if the node does not respond in time, or there are no credentials.
     pub async fn status(&self, node: IpAddr) -> Result<NodeStatus, NodeError> {
         let address = SocketAddr::new(node, PEER_PORT);
         self.within(async move {
@@ -127,10 +128,10 @@ impl GrpcNodes {
         .await
     }
 
-    /// The ring document that it holds, empty if it holds none; see [`trusts`](Self::trusts).
+    /// Returns the node's ring document, which is empty if it has none. It is not verified: see [`trusts`](Self::trusts).
     ///
     /// # Errors
-    /// As [`status`](Self::status).
+    /// Fails in the same cases as [`status`](Self::status).
     pub async fn ring(&self, node: IpAddr) -> Result<SignedRing, NodeError> {
         let address = SocketAddr::new(node, PEER_PORT);
         self.within(async move {
@@ -141,10 +142,10 @@ impl GrpcNodes {
         .await
     }
 
-    /// Hands over a ring document.
+    /// Sends a ring document to the node.
     ///
     /// # Errors
-    /// As [`status`](Self::status). The node may have installed it all the same.
+    /// Fails in the same cases as [`status`](Self::status). The node may still have installed the ring.
     pub async fn install(&self, node: IpAddr, ring: SignedRing) -> Result<(), NodeError> {
         let address = SocketAddr::new(node, PEER_PORT);
         self.within(async move {
@@ -155,24 +156,24 @@ impl GrpcNodes {
         .await
     }
 
-    /// Signs a ring, as nodes want it.
+    /// Serializes and signs a ring, so that nodes accept it.
     ///
     /// # Errors
-    /// [`NodeError::NoCredentials`] or [`NodeError::Sign`].
+    /// Fails with [`NodeError::NoCredentials`] or [`NodeError::Sign`].
     pub fn sign(&self, ring: &Ring) -> Result<SignedRing, NodeError> {
         let document = to_json(ring).into_bytes();
         let signature = self.credentials()?.signer.sign(&document)?;
         Ok(SignedRing { document: document.into(), signature: signature.into() })
     }
 
-    /// Whether a ring is signed with a key of the cluster; without credentials none is.
+    /// Returns whether a ring is signed with one of the cluster's keys. Returns `false` without credentials.
     #[must_use]
     pub fn verify(&self, ring: &SignedRing) -> bool {
         let keys = self.credentials.as_ref().map(|credentials| &credentials.ring_keys);
         keys.is_some_and(|keys| keys.verify(&ring.document, &ring.signature))
     }
 
-    /// Whether a ring that a node holds may be taken for this cluster's: it is signed, or a person has said so.
+    /// Returns whether a ring from a node can be trusted: it has a valid signature, or an administrator has waived the check.
     #[must_use]
     pub fn trusts(&self, ring: &SignedRing) -> bool {
         self.credentials.as_ref().is_some_and(|credentials| credentials.nodes_trusted) || self.verify(ring)
@@ -192,7 +193,7 @@ impl GrpcNodes {
             async move {
                 let stream = TcpStream::connect(address).await?;
                 stream.set_nodelay(true)?;
-                // Nodes are known by the role in their certificate, not by this name.
+                // Nodes are authenticated by the role in their certificate, not by this name.
                 tls.connect(ServerName::from(address.ip()), stream).await.map(TokioIo::new)
             }
         });

@@ -1,5 +1,5 @@
-//! Whose an object is. The operator writes and deletes what its cluster controls; an object that somebody else has made
-//! under a name that the cluster needs is left alone, and status says whose it is.
+//! Determines who owns an object. The operator writes and deletes only objects that its cluster controls. If an unrelated object
+//! has a name that the cluster needs, it is left unchanged, and the status reports its owner.
 
 use crate::build::{CLUSTER, CLUSTER_UID, selector};
 use crate::crd::{KeyValueCluster, VolumePolicy};
@@ -10,20 +10,20 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ManagedFieldsEntry, ObjectM
 use kube::{Resource, ResourceExt};
 use serde_json::{Value, json};
 
-/// The one field manager of everything that the operator writes.
+/// The field manager for all of the operator's writes.
 pub const FIELD_MANAGER: &str = "annulus-operator";
 
-/// An object that has a name which the cluster needs, and is not the cluster's.
+/// An object that has a name that the cluster needs, but does not belong to the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the cluster needs the name of {kind} {name}, which {whose}; {}", advice(.kind, *.leaves))]
 pub struct Foreign {
-    /// Its kind.
+    /// Kind of the object.
     pub kind: String,
-    /// Its name.
+    /// Name of the object.
     pub name: String,
-    /// Whose it is, as a clause.
+    /// Describes the owner, as a clause such as "belongs to Deployment demo".
     pub whose: String,
-    /// Whether it goes by itself: a cluster of the same name was deleted just now.
+    /// Whether the object will disappear without intervention, for example because a cluster with the same name was just deleted.
     pub leaves: bool,
 }
 
@@ -37,7 +37,7 @@ fn advice(kind: &str, leaves: bool) -> &'static str {
     }
 }
 
-/// Volume claims that have names which the cluster needs, and hold the data of somebody else.
+/// PVCs that have names that the cluster needs, but hold unrelated data.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the cluster needs the names of volume claims that are not its own: {}. They were left as they are, since they may hold the only copy of their data. Choose another name for the cluster",
@@ -51,22 +51,24 @@ fn listed(claims: &[Foreign]) -> String {
     claims.join("; ")
 }
 
-/// Whether a cluster, or a user, controls an object: by UID, so that one of the same name made later does not.
+/// Returns whether a cluster or user is the controller of an object. It compares UIDs, so a recreated owner with the same name
+/// does not match.
 #[must_use]
 pub fn controls(owner: &impl ResourceExt, object: &ObjectMeta) -> bool {
     let uid = owner.uid();
     uid.is_some() && controller(object).map(|owner| &owner.uid) == uid.as_ref()
 }
 
-/// Whether the cluster may run on a volume claim of its name: it was made for this cluster, or for an earlier one of the same name,
-/// or nothing says for whom, as after a restore by hand. No owner says so, since claims may outlive their `StatefulSet`.
+/// Returns whether the cluster may use a PVC that has one of its names. It may if the PVC was created for this cluster or an
+/// earlier one with the same name, or if nothing identifies its creator, as after a manual restore. Labels decide this, because
+/// PVCs may outlive their `StatefulSet` and have no owner reference.
 #[must_use]
 pub fn may_take(cluster: &KeyValueCluster, claim: &ObjectMeta) -> bool {
     let uid = cluster.uid();
     if uid.is_some() && label(claim, CLUSTER_UID) == uid.as_ref() {
         return true;
     }
-    // Those of applications: claims of a StatefulSet always have the labels of its pods.
+    // Such labels identify another application, because a StatefulSet's PVCs always have the labels that select its pods.
     let names_another = |key: &String| !key.contains('/') || key.starts_with("app.kubernetes.io/");
     let is_owned = claim.owner_references.iter().flatten().any(|owner| Some(&owner.uid) != uid.as_ref());
     !is_owned
@@ -76,9 +78,11 @@ pub fn may_take(cluster: &KeyValueCluster, claim: &ObjectMeta) -> bool {
         }
 }
 
-/// What makes the cluster an owner of a volume claim that is to go with it, and of no other; `None`: it is so. The `StatefulSet`,
-/// which was one under earlier releases, is taken off: whoever deletes it alone keeps the data. `workload`: the one that the cluster
-/// controls. `is_own`: the data is the cluster's.
+/// Returns a patch that makes the cluster an owner of a PVC exactly if the PVC should be deleted with it, or `None` if nothing
+/// needs to change. The patch also removes the `StatefulSet` as an owner, which earlier releases set, so that deleting only the
+/// `StatefulSet` keeps the data.
+///
+/// `workload` is the cluster's `StatefulSet`, and `is_own` is whether the PVC holds this cluster's data.
 #[must_use]
 pub fn claim_patch(
     cluster: &KeyValueCluster,
@@ -91,7 +95,7 @@ pub fn claim_patch(
     let owners = || claim.owner_references.iter().flatten();
     let is_workload = |found: &OwnerReference| found.kind == "StatefulSet" && found.name == owner.name;
     let is_owner = owners().any(|found| found.uid == owner.uid);
-    // What was the cluster's stays so after a scale in. What an earlier cluster of the name has left is not yet this one's.
+    // A PVC still belongs to the cluster after scaling in. One that an earlier cluster left behind does not, until it is adopted.
     let was_own = workload.is_some_and(|own| owners().any(|found| Some(&found.uid) == own.metadata.uid.as_ref()));
     let goes = deletes && (is_own || is_owner || was_own);
     let is_needless = |found: &&OwnerReference| is_workload(found) || (found.uid == owner.uid && !goes);
@@ -101,34 +105,34 @@ pub fn claim_patch(
     (!changes.is_empty()).then(|| json!({"metadata": {"uid": claim.uid, "ownerReferences": changes}}))
 }
 
-/// Whether an object has stayed behind from an earlier cluster of the same name: with its volumes, or since that was deleted with
-/// `--cascade=orphan`.
+/// Returns whether an earlier cluster with the same name left this object behind, either together with its volumes or because it
+/// was deleted with `--cascade=orphan`.
 #[must_use]
 pub fn stayed_behind(cluster: &KeyValueCluster, object: &ObjectMeta) -> bool {
     is_orphan(object) && label(object, CLUSTER) == Some(&cluster.name_any())
 }
 
-/// Whether the operator wrote an object that now has no controller.
+/// Returns whether the operator wrote an object that now has no controller.
 #[must_use]
 pub fn is_orphan(object: &ObjectMeta) -> bool {
     controller(object).is_none()
         && label(object, "app.kubernetes.io/managed-by").is_some_and(|manager| manager == FIELD_MANAGER)
 }
 
-/// Whether an object has all labels by which those of the cluster are found.
+/// Returns whether an object has all the labels in the cluster's selector.
 #[must_use]
 pub fn has_labels(cluster: &KeyValueCluster, object: &ObjectMeta) -> bool {
     selector(&cluster.name_any()).iter().all(|(key, value)| label(object, key) == Some(value))
 }
 
-/// Whether the cluster may write an object: it controls it, or an earlier one of the same name has left it. Of a `StatefulSet` that was
-/// left, the pods would still be those of the earlier cluster.
+/// Returns whether the cluster may write an object: it controls the object, or an earlier cluster with the same name left it
+/// behind. A leftover `StatefulSet` is excluded, because its pods would still belong to the earlier cluster.
 #[must_use]
 pub fn may_write(cluster: &KeyValueCluster, kind: &str, object: &ObjectMeta) -> bool {
     controls(cluster, object) || (kind != "StatefulSet" && stayed_behind(cluster, object))
 }
 
-/// The cluster that a pod's node was started for; `None`: it does not say.
+/// Returns the cluster UID from the arguments of a pod's node container, if present.
 #[must_use]
 pub fn runs_for(pod: &Pod) -> Option<&String> {
     let mut containers = pod.spec.iter().flat_map(|spec| &spec.containers);
@@ -137,8 +141,8 @@ pub fn runs_for(pod: &Pod) -> Option<&String> {
     arguments.nth(1)
 }
 
-/// Who has set something in the pod template of a `StatefulSet` besides the operator, which applies it. Annotations do not
-/// count: `kubectl rollout restart` sets one.
+/// Returns a field manager other than the operator's server-side apply that has set fields in a `StatefulSet`'s pod template.
+/// Annotations are ignored, because `kubectl rollout restart` sets one.
 #[must_use]
 pub fn template_editor(stateful_set: &StatefulSet) -> Option<String> {
     let is_set = |entry: &&ManagedFieldsEntry| {
@@ -152,8 +156,8 @@ pub fn template_editor(stateful_set: &StatefulSet) -> Option<String> {
     entries.filter(|entry| !is_applied(entry)).find(is_set).map(|entry| entry.manager.clone().unwrap_or_default())
 }
 
-/// Who has changed something in the spec of an object that the operator had applied: the field is theirs then, and no longer the
-/// operator's.
+/// Returns a field manager that has changed a spec field that the operator applied. Such a change transfers ownership of the
+/// field from the operator to that manager.
 #[must_use]
 pub fn editor(object: &ObjectMeta, applied: &Value) -> Option<String> {
     let entries = || object.managed_fields.iter().flatten().filter(|entry| entry.subresource.is_none());
@@ -165,12 +169,12 @@ pub fn editor(object: &ObjectMeta, applied: &Value) -> Option<String> {
     others.filter(has_taken).map(|entry| entry.manager.clone().unwrap_or_default()).next()
 }
 
-/// Whether these fields are those that the operator has applied.
+/// Returns whether a `managedFields` entry comes from the operator's server-side apply.
 fn is_applied(entry: &ManagedFieldsEntry) -> bool {
     entry.manager.as_deref() == Some(FIELD_MANAGER) && entry.operation.as_deref() == Some("Apply")
 }
 
-/// Whether a field of `applied` is among `theirs` and not among `ours`. Both are as `managedFields` has them.
+/// Returns whether some field of `applied` is in `theirs` but not in `ours`. Both sets are in the `managedFields` format.
 fn is_taken(theirs: &Value, ours: Option<&Value>, applied: &Value) -> bool {
     let part = |fields: &Value, name: &str| fields.get(name).cloned();
     match (applied, theirs.as_object()) {
@@ -179,7 +183,7 @@ fn is_taken(theirs: &Value, ours: Option<&Value>, applied: &Value) -> bool {
             let ours = ours.and_then(|ours| part(ours, &name));
             part(theirs, &name).is_some_and(|theirs| is_taken(&theirs, ours.as_ref(), value))
         }),
-        // Items that others have added are theirs.
+        // List items that others have added do not count as edits.
         (Value::Array(items), Some(parts)) if !parts.is_empty() => parts.iter().any(|(key, theirs)| {
             let ours = ours.and_then(|ours| part(ours, key));
             ours.is_some_and(|ours| items.iter().any(|item| is_taken(theirs, Some(&ours), item)))
@@ -188,10 +192,10 @@ fn is_taken(theirs: &Value, ours: Option<&Value>, applied: &Value) -> bool {
     }
 }
 
-/// What to tell about an object that is not the cluster's, or the user's.
+/// Describes an object that does not belong to `wants`, the cluster or user that needs its name.
 #[must_use]
 pub fn foreign<T: Resource<DynamicType = ()>>(wants: &T, kind: &str, object: &ObjectMeta) -> Foreign {
-    // There is but one of a name, so the owner is gone.
+    // Names are unique, so an owner with the same kind and name must be a deleted predecessor.
     let is_of_this_name = |owner: &OwnerReference| owner.kind == T::kind(&()) && owner.name == wants.name_any();
     let leaves = object.deletion_timestamp.is_some() || controller(object).is_some_and(is_of_this_name);
     let name = object.name.clone().unwrap_or_default();
@@ -249,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_very_cluster_controls_its_objects() {
+    fn control_requires_a_controller_reference_with_the_same_uid() {
         let cluster = cluster();
         let owned_by = |owner| meta(json!({"ownerReferences": [owner]}));
         assert!(controls(&cluster, &owned_by(owner("KeyValueCluster", "one", true))));
@@ -259,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn claims_of_the_same_name_are_taken_unless_they_are_somebody_elses() {
+    fn pvcs_are_adopted_unless_they_belong_to_something_else() {
         let cluster = cluster();
         for (fields, taken) in [
             (json!({"labels": {"annulus.dev/cluster-uid": "one", "app": "x"}}), true),
@@ -277,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_says_for_which_cluster_it_runs() {
+    fn cluster_uid_is_read_from_the_pod_arguments() {
         let pod = |containers| serde_json::from_value::<Pod>(json!({"spec": {"containers": containers}})).unwrap();
         let node = json!({"name": "node", "args": ["serve", "--data-dir", "/data", "--cluster", "7"]});
         assert_eq!(runs_for(&pod(json!([{"name": "sidecar"}, node]))).map(String::as_str), Some("7"));
@@ -285,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_of_what_was_applied_is_seen_and_an_addition_is_not() {
+    fn edits_of_applied_fields_are_detected_and_additions_are_ignored() {
         let port = r#"k:{"port":6379,"protocol":"TCP"}"#;
         let applied =
             json!({"selector": {"app": "x"}, "ports": [{"port": 6379, "protocol": "TCP", "targetPort": "resp"}]});
@@ -308,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_said_whose_an_object_is() {
+    fn owner_of_a_foreign_object_is_described() {
         for (fields, expected) in [
             (json!({"ownerReferences": [owner("Deployment", "7", true)]}), "belongs to Deployment demo (UID 7)"),
             (json!({"labels": {"annulus.dev/cluster-uid": "7"}}), "holds data of another KeyValueCluster (UID 7)"),

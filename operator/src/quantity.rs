@@ -1,20 +1,19 @@
-//! Sizes and lengths of time as Kubernetes writes them: `10Gi`, `1.5G`, `1e9`, `500m`; `90s`, `10m`, `1h30m`.
+//! Parses Kubernetes quantities (`10Gi`, `1.5G`, `1e9`, `500m`) and durations (`90s`, `10m`, `1h30m`).
 
-/// A size in bytes, rounded up as Kubernetes does. `None`: the text is no quantity, is negative, or is beyond what Kubernetes can
-/// count.
+/// Parses a quantity as bytes, rounding up as Kubernetes does. Returns `None` if it is malformed, negative or too large.
 #[must_use]
 pub fn bytes(text: &str) -> Option<u128> {
     parse(text, 1)
 }
 
-/// The same in thousandths, as processors are counted.
+/// Parses a quantity in thousandths, such as millicores of CPU.
 #[must_use]
 pub fn thousandths(text: &str) -> Option<u128> {
     parse(text, 1000)
 }
 
-/// A length of time in whole hours, minutes and seconds, in any order and each any number of times, as Go reads them. `None`: the text is
-/// anything else, or beyond what seconds in 64 bits can count.
+/// Parses a duration as seconds. It consists of whole hours, minutes and seconds, which may repeat and appear in any order, as in
+/// Go. Returns `None` for any other format, or on overflow.
 #[must_use]
 pub fn seconds(text: &str) -> Option<u64> {
     let mut rest = text;
@@ -48,7 +47,7 @@ fn parse(text: &str, parts: u128) -> Option<u128> {
     digits.checked_mul(numerator)?.checked_mul(parts).map(|product| product.div_ceil(denominator))
 }
 
-/// What a suffix multiplies by, as a fraction.
+/// Returns the multiplier of a suffix, as numerator and denominator.
 fn scale(suffix: &str) -> Option<(u128, u128)> {
     const BINARY: [&str; 6] = ["Ki", "Mi", "Gi", "Ti", "Pi", "Ei"];
     const DECIMAL: [&str; 6] = ["k", "M", "G", "T", "P", "E"];
@@ -76,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_are_read_as_kubernetes_reads_them() {
+    fn quantities_are_parsed_as_in_kubernetes() {
         let cases = [
             ("10Gi", 10 << 30),
             ("1G", 1_000_000_000),
@@ -96,14 +95,14 @@ mod tests {
     }
 
     #[test]
-    fn parts_of_a_processor_are_told_apart() {
+    fn fractional_cpu_quantities_are_parsed() {
         for (text, expected) in [("500m", 500), ("0.05", 50), ("2", 2000), ("1u", 1)] {
             assert_eq!(thousandths(text), Some(expected), "{text}");
         }
     }
 
     #[test]
-    fn other_texts_are_refused() {
+    fn malformed_quantities_and_durations_are_rejected() {
         for text in ["", "Gi", "-1Gi", "1 Gi", "1.2.3", "ten", "1GiB", "1e", ".", "1e99999999999"] {
             assert_eq!(bytes(text), None, "{text:?}");
         }

@@ -1,7 +1,8 @@
-//! What the API server refuses of the objects that were built, in the words of the spec they were built from.
+//! Tracks the desired objects that the API server rejects, and maps its errors back to fields of the spec.
 //!
-//! Kubernetes has more rules than could be repeated here, and admission policies add some. So its own answer counts. An object
-//! that it refuses stays as it is; everything else about the cluster goes on, and `Valid` names the field.
+//! The operator cannot duplicate all the validation rules of Kubernetes and of admission policies, so it relies on the API
+//! server's response. A rejected object stays unchanged, the rest of the cluster is still reconciled, and the `Valid` condition
+//! names the field.
 
 use crate::api_server::explain;
 use crate::build::Built;
@@ -9,28 +10,28 @@ use crate::crd::KeyValueCluster;
 use kube::core::Status;
 use std::time::{Duration, Instant};
 
-/// An object that was refused is tried again after this time: a policy may have changed.
+/// Interval after which a rejected object is retried, in case a policy has changed.
 const TRIED_AGAIN_AFTER: Duration = Duration::from_secs(60);
 
 const CLAIM: &str = "PersistentVolumeClaim";
 
-/// What was refused of one object.
+/// The rejection of one object.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refusal {
     /// Kind of the object.
     pub kind: String,
-    /// Its name.
+    /// Name of the object.
     pub name: String,
-    /// What is wrong with it, by the names of the spec.
+    /// The error, in terms of the spec's field names.
     pub why: String,
 }
 
-/// Objects as the API server does not want them, with what they were built from, and when they were refused.
+/// The rejected objects, each with its fingerprint and the time of the rejection.
 #[derive(Clone, Debug, Default)]
 pub struct Refusals(Vec<(Refusal, Option<String>, Instant)>);
 
 impl Refusals {
-    /// Takes note of what was refused just now.
+    /// Records new rejections.
     pub fn note(&mut self, cluster: &KeyValueCluster, built: &Built, refused: Vec<Refusal>, now: Instant) {
         for refusal in refused {
             self.0.retain(|(known, ..)| (&known.kind, &known.name) != (&refusal.kind, &refusal.name));
@@ -39,26 +40,26 @@ impl Refusals {
         }
     }
 
-    /// Forgets what is built otherwise by now, since the spec was changed, and what is to be tried again.
+    /// Drops the rejections of objects that have changed with the spec, or are due for a retry.
     pub fn retain(&mut self, cluster: &KeyValueCluster, built: &Built, now: Instant) {
         self.0.retain(|(refusal, refused, since)| {
             built_from(cluster, built, refusal) == *refused && now.duration_since(*since) < TRIED_AGAIN_AFTER
         });
     }
 
-    /// Whether the API server has refused the object as it is built now.
+    /// Returns whether the API server has rejected the current version of an object.
     #[must_use]
     pub fn has(&self, kind: &str, name: &str) -> bool {
         self.0.iter().any(|(refusal, ..)| refusal.kind == kind && refusal.name == name)
     }
 
-    /// Whether volumes cannot get the size that is wanted now.
+    /// Returns whether the API server has rejected resizing a PVC to the desired size.
     #[must_use]
     pub fn has_size(&self) -> bool {
         self.0.iter().any(|(refusal, ..)| refusal.kind == CLAIM)
     }
 
-    /// Everything that is wrong, as a sentence; `None`: nothing was refused.
+    /// Returns all errors as one message, or `None` if nothing was rejected.
     #[must_use]
     pub fn message(&self) -> Option<String> {
         let mut reasons: Vec<&str> = self.0.iter().map(|(refusal, ..)| refusal.why.as_str()).collect();
@@ -67,7 +68,7 @@ impl Refusals {
     }
 }
 
-/// A text that differs when the spec of the object does.
+/// Returns a fingerprint of the rejected object, which changes when its desired state does.
 fn built_from(cluster: &KeyValueCluster, built: &Built, refusal: &Refusal) -> Option<String> {
     if refusal.kind == CLAIM {
         return Some(cluster.spec.storage.size.clone());
@@ -76,8 +77,8 @@ fn built_from(cluster: &KeyValueCluster, built: &Built, refusal: &Refusal) -> Op
     built.fingerprints().into_iter().find(|(key, _)| of_refused(key)).and_then(|(_, fingerprint)| fingerprint)
 }
 
-/// What is wrong with an object, if the API server has refused it as it is: by its own rules, or by those of an admission
-/// policy. Trying again would not help.
+/// Returns the error message if the API server rejected an object through validation or an admission policy. An immediate retry
+/// would fail in the same way.
 #[must_use]
 pub fn refused(error: &kube::Error) -> Option<String> {
     match error {
@@ -86,7 +87,7 @@ pub fn refused(error: &kube::Error) -> Option<String> {
     }
 }
 
-/// The fields that a refusal names, each as the spec calls it and with what is wrong; else all that the API server says.
+/// Formats each invalid field under its name in the spec, with its error. Falls back to the API server's whole message.
 fn fields(status: &Status) -> String {
     let details = status.details.iter();
     let kind = details.clone().map(|details| details.kind.as_str()).next().unwrap_or_default();
@@ -94,14 +95,14 @@ fn fields(status: &Status) -> String {
     let causes = causes.map(|cause| format!("{}: {}", in_spec(kind, &cause.field), cause.message));
     let causes: Vec<String> = causes.collect();
     match causes.is_empty() {
-        // Such as a policy, or a storage class whose volumes cannot grow.
+        // For example an admission policy, or a storage class that does not support expansion.
         true if kind == "persistentvolumeclaims" => format!("spec.storage.size: {}", status.message),
         true => explain(&kube::Error::Api(status.clone().boxed())),
         false => causes.join("; "),
     }
 }
 
-/// Fields of built objects, and where the spec says them. The first that fits counts.
+/// Maps field paths of the desired objects to those of the spec. The first matching prefix applies.
 const STATEFUL_SET: [(&str, &str); 10] = [
     ("spec.template.spec.containers[0].resources", "spec.resources"),
     ("spec.template.spec.containers[0].imagePullPolicy", "spec.imagePullPolicy"),
@@ -121,13 +122,13 @@ const JOB: [(&str, &str); 1] = [("spec.template.spec.", "spec.podTemplate.")];
 const NETWORK_POLICY: [(&str, &str); 1] = [("spec.ingress[0].from", "spec.networkPolicyPeers")];
 const VOLUME_CLAIM: [(&str, &str); 1] = [("spec", "spec.storage.size")];
 
-/// Variables and mounts of the node's container that come before those of the spec.
+/// Lists in which the operator puts one item before those of the spec, so that indexes are shifted by one.
 const LISTS: [(&str, &str); 2] = [
     ("spec.template.spec.containers[0].env[", "spec.podTemplate.env["),
     ("spec.template.spec.containers[", "spec.podTemplate.sidecars["),
 ];
 
-/// What the spec calls a field of an object that was built from it.
+/// Translates a field path of a desired object to the corresponding path in the spec.
 fn in_spec(kind: &str, field: &str) -> String {
     let names: &[(&str, &str)] = match kind {
         "StatefulSet" | "statefulsets" => &STATEFUL_SET,
@@ -138,7 +139,7 @@ fn in_spec(kind: &str, field: &str) -> String {
         CLAIM | "persistentvolumeclaims" => &VOLUME_CLAIM,
         _ => &[],
     };
-    // The operator's own variable, and the node's container, come first.
+    // The operator's environment variable and the node container come first in their lists.
     let shifted = LISTS.iter().filter(|_| names == STATEFUL_SET).find_map(|(of_object, of_spec)| {
         let (index, rest) = field.strip_prefix(of_object)?.split_once(']')?;
         let index = index.parse::<usize>().ok()?.checked_sub(1)?;
@@ -169,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_have_the_names_that_the_spec_gives_them() {
+    fn rejected_fields_are_mapped_to_spec_paths() {
         let template = "spec.template.spec.";
         let cases = [
             ("containers[0].resources.requests", "spec.resources.requests"),
@@ -193,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_does_not_help_to_try_again_is_refused() {
+    fn only_permanent_errors_count_as_rejections() {
         assert_eq!(refused(&answer(403, "", &[])).unwrap(), "a long story");
         assert_eq!(refused(&answer(409, "StatefulSet", &[("x", "y")])), None);
         assert_eq!(refused(&answer(500, "", &[])), None);

@@ -1,33 +1,33 @@
-//! When backups are due, by the five fields of cron as Kubernetes reads them. Kubernetes starts them; this tells how old the last good
-//! one may be.
+//! Evaluates five-field cron schedules as Kubernetes does. Kubernetes starts the backups; the operator only computes when the
+//! next one is due, to detect overdue backups.
 
 use k8s_openapi::jiff::Timestamp;
 use k8s_openapi::jiff::civil::Date;
 use k8s_openapi::jiff::tz::TimeZone;
 
-/// The 29th of February comes after eight years at most.
+/// Maximum number of days to search. February 29 occurs at least once in eight years.
 const DAYS_MAX: usize = 8 * 366;
 const MONTHS: &str = "janfebmaraprmayjunjulaugsepoctnovdec";
 const WEEKDAYS: &str = "sunmontuewedthufrisat";
 
-/// A text that is no schedule.
+/// An invalid cron schedule.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "it has to have five fields, minute, hour, day of the month, month and day of the week, such as \"0 3 * * *\"; {0:?} is none"
 )]
 pub struct ScheduleError(String);
 
-/// What one field allows.
+/// The values that one cron field matches.
 #[derive(Clone, Copy)]
 struct Field {
-    /// A bit for each number.
+    /// A bitmask of the matching values.
     numbers: u64,
-    /// Whether it is `*`, so that of the two fields for days the other one decides.
+    /// Whether the field is `*`. If one of the two day fields is, only the other one restricts the days.
     any: bool,
 }
 
 impl Field {
-    /// `names`: of three letters each, for the numbers from `min` on.
+    /// Parses a field. `names` concatenates the three-letter names of the values, starting at `min`.
     fn parse(text: &str, min: u32, max: u32, names: &str) -> Option<Self> {
         let number = |text: &str| {
             let at = (text.len() == 3).then(|| names.find(&text.to_ascii_lowercase())).flatten();
@@ -63,10 +63,10 @@ impl Field {
     }
 }
 
-/// The first time by the schedule after another time, in UTC; `None`: there is none, as on the 30th of February.
+/// Returns the first scheduled time after `after`, in UTC, or `None` if the schedule never matches, as for February 30.
 ///
 /// # Errors
-/// [`ScheduleError`] when the text is no schedule.
+/// Fails with [`ScheduleError`] if the schedule is invalid.
 pub fn next(schedule: &str, after: Timestamp) -> Result<Option<Timestamp>, ScheduleError> {
     let refused = || ScheduleError(schedule.to_owned());
     let fields: Vec<&str> = schedule.split_whitespace().collect();
@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_next_time_is_after_the_last() {
+    fn next_returns_the_first_later_scheduled_time() {
         let cases = [
             ("0 3 * * *", "2026-02-28T03:00:00Z", Some("2026-03-01T03:00:00Z")),
             ("0 3 * * *", "2026-02-28T02:59:59Z", Some("2026-02-28T03:00:00Z")),
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn other_texts_are_refused() {
+    fn invalid_schedules_are_rejected() {
         let cases = [
             "",
             "daily",

@@ -1,4 +1,4 @@
-//! The status: what was observed and applied, and nothing that is merely hoped for. Pure.
+//! Computes the status from what was observed and applied, never from what is only desired. Performs no I/O.
 
 mod conditions;
 mod rebalance;
@@ -16,37 +16,37 @@ use kube::ResourceExt;
 use std::collections::BTreeMap;
 use uuid::Uuid;
 
-/// What came of one round.
+/// The results of one reconciliation, from which the status is computed.
 #[derive(Clone, Copy, Debug)]
 pub struct Round<'a> {
     /// The resource as it was read.
     pub cluster: &'a KeyValueCluster,
-    /// What was observed.
+    /// The observed state.
     pub observed: &'a Observed,
-    /// Why the spec cannot be worked on, if so.
+    /// The validation error of the spec, if any.
     pub invalid: Option<&'a Invalid>,
-    /// What was planned.
+    /// The planner's decision.
     pub plan: &'a Plan,
-    /// Why the planned action was not performed, if so.
+    /// The error of the planned action, if it failed.
     pub failed: Option<&'a ApplyError>,
-    /// The ring that is published now: the one just written, or the one observed.
+    /// The current ring: the one that was just published, or else the observed one.
     pub ring: Option<&'a Ring>,
     /// Size of the largest volume.
     pub volume_size: Option<&'a Quantity>,
-    /// The volume that each node runs on which answers, by its incarnation.
+    /// The `PersistentVolume` of each responding node, by incarnation.
     pub volumes_in_use: &'a BTreeMap<Uuid, String>,
-    /// Volumes with the data of an earlier cluster of this name, without which this one began.
+    /// Volumes with the data of an earlier cluster with this name, which this cluster did not adopt.
     pub left_volumes: &'a [String],
-    /// Whether nodes are going over to a new certificate authority.
+    /// Whether a CA rotation is in progress.
     pub authority_is_new: bool,
-    /// Since when the cluster's user has another password than before.
+    /// When the default user's password was regenerated, if it was.
     pub password_since: Option<&'a str>,
-    /// Now.
+    /// The current time.
     pub now: Timestamp,
 }
 
 impl Round<'_> {
-    /// Whether the round changes anything. Writing again what is there already does not.
+    /// Returns whether the reconciliation changes anything. Reapplying unchanged objects does not count.
     fn changes(&self) -> bool {
         match &self.plan.action {
             Some(Action::ApplyObjects { .. }) => self.observed.objects != Objects::Due,
@@ -55,13 +55,13 @@ impl Round<'_> {
     }
 }
 
-/// The status after this round.
+/// Computes the status after a reconciliation.
 #[must_use]
 pub fn status(round: &Round<'_>) -> KeyValueClusterStatus {
     let before = round.cluster.status.clone().unwrap_or_default().of_any_release();
     let name = round.cluster.name_any();
     let observed = round.observed;
-    // A ring that is lost for the moment stays in the status: it proves that there has been one.
+    // Keep the ring in the status while it is lost, as evidence that the cluster has had one.
     let ring = round.ring.map(ring_status).or(before.ring.clone());
     let (rebalance, last_rebalance) = rebalance::rebalance(round, &before);
     let health = health(observed, round.ring);
@@ -81,20 +81,20 @@ pub fn status(round: &Round<'_>) -> KeyValueClusterStatus {
         volumes: volumes(round, before.volumes),
         left_volumes: if round.ring.is_some() { round.left_volumes.to_vec() } else { Vec::new() },
         waiting: round.plan.waiting.iter().map(ToString::to_string).collect(),
-        // What is known of them before this round has looked: see `JobReport`.
+        // These are the previous values. `JobReport` overwrites them with the current ones.
         backup: before.backup,
         restore: before.restore,
         request: before.request,
     }
 }
 
-/// How the data is doing.
+/// Availability of the ring's members and partitions.
 struct Health {
-    /// Members that do not answer, those let go excepted.
+    /// Unresponsive members, excluding leaving members that are in no preference list.
     silent: Vec<String>,
-    /// The only one that does not, if it merely restarts.
+    /// The only unresponsive member, if it is merely restarting. It is then not in `silent`.
     restarting: Option<String>,
-    /// Partitions of which too few replicas answer for the default quorums.
+    /// Number of partitions with too few responding replicas for the default quorums.
     without_quorum: usize,
 }
 
@@ -117,7 +117,7 @@ fn health(observed: &Observed, ring: Option<&Ring>) -> Health {
         let (r, w) = ring.quorums.of_list(list.len());
         list.iter().filter(|index| answering.contains(index)).count() < r.max(w).min(list.len())
     };
-    // Commands that depend on what is there need a majority of the lists that are yet to come, too.
+    // Transactions also need a majority of a partition's pending preference list.
     let undecided = |placement: &Placement| {
         let mut lists = Lists::of(ring, placement).accepting.into_iter();
         lists.any(|Accepting { list, least, .. }| {
@@ -130,7 +130,7 @@ fn health(observed: &Observed, ring: Option<&Ring>) -> Health {
     Health { silent, restarting, without_quorum }
 }
 
-/// Whether the node of this pod is silent since the pod is replaced by another one, as for each change of its template.
+/// Returns whether a node is unresponsive only because its pod is being recreated, as in a rolling restart.
 fn restarts(observed: &Observed, name: &str) -> bool {
     match observed.pods.iter().find(|pod| pod.name == name) {
         Some(pod) => (pod.terminating || pod.starting) && pod.silent_host.is_none(),
@@ -145,7 +145,7 @@ fn phase(round: &Round<'_>, health: &Health) -> &'static str {
         None if round.invalid.is_some() || round.observed.workload.is_none() => "Pending",
         None if round.cluster.status.as_ref().is_some_and(|status| status.ring.is_some()) => "Degraded",
         None => "Creating",
-        // The Service was built by the status before this round, so it opens in the next.
+        // The Service was built from the previous status, so it opens only in the next reconciliation.
         Some(_) if build::clients_wait(round.cluster) && !build::follows(round.cluster) => "Restoring",
         Some(_) if rebalancing => "Rebalancing",
         Some(_) if !health.silent.is_empty() => "Degraded",
@@ -156,7 +156,7 @@ fn phase(round: &Round<'_>, health: &Health) -> &'static str {
     }
 }
 
-/// Whether partitions move, or members come or go.
+/// Returns whether partitions are moving, or members are joining or leaving.
 fn is_rebalancing(ring: &Ring) -> bool {
     ring.target.is_some() || ring.members.iter().any(|member| member.state != MemberState::Active)
 }
@@ -169,8 +169,8 @@ fn ring_status(ring: &Ring) -> RingStatus {
     }
 }
 
-/// The volumes of the ring's members. What is known of one whose node does not answer stays: only so can it be told from those that its
-/// pod has run on since.
+/// Returns the volumes of the ring's members. The entry of an unresponsive member is kept, because it is the only way to
+/// distinguish the member's volume from those that its pod has used since.
 fn volumes(round: &Round<'_>, before: Vec<NodeVolume>) -> Vec<NodeVolume> {
     let Some(ring) = round.ring else { return before };
     let volume = |member: &Member| {
@@ -196,7 +196,7 @@ fn count(number: usize) -> i32 {
     i32::try_from(number).unwrap_or(i32::MAX)
 }
 
-/// Names of pods that answer, for messages.
+/// Returns the number of pods whose nodes respond.
 fn answering(observed: &Observed) -> usize {
     observed.pods.iter().filter_map(Pod::answer).count()
 }

@@ -1,5 +1,5 @@
-//! What nodes check tokens of `ServiceAccounts` with: the public keys of the API server, which it tells by OpenID Connect Discovery.
-//! Nodes cannot ask it themselves, and go on checking while it does not answer.
+//! Fetches the public keys with which nodes verify `ServiceAccount` tokens, using the API server's OpenID Connect Discovery.
+//! Nodes have no access to the API server, and must keep verifying tokens while it is down.
 
 use crate::build;
 use crate::crd::KeyValueCluster;
@@ -11,16 +11,18 @@ use kube::{Client, ResourceExt};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-/// For so long tokens of the issuer before are good: they last an hour, and those that a pod has had since it started may last longer.
+/// How long tokens from the previous issuer are still accepted. Tokens last an hour, but one that a pod received at startup may
+/// last longer.
 const KEPT_SECONDS: i64 = 24 * 3600;
 
-/// The part of the discovery document that is read here.
+/// The fields of the discovery document that the operator uses.
 #[derive(Deserialize)]
 struct Discovery {
     issuer: String,
 }
 
-/// The file for the nodes of a cluster as it is to be now: the one in `peers` while the API server tells no keys.
+/// Returns the up-to-date token keys file for a cluster's nodes. If the keys cannot be fetched, returns the existing file from
+/// `peers`.
 pub async fn current(client: &Client, cluster: &KeyValueCluster, peers: Option<&Secret>) -> Option<ByteString> {
     match ask(client).await {
         Ok((issuer, keys)) => {
@@ -35,13 +37,13 @@ pub async fn current(client: &Client, cluster: &KeyValueCluster, peers: Option<&
     }
 }
 
-/// The file that the nodes have.
+/// Returns the token keys file in the nodes' Secret.
 #[must_use]
 pub fn of(peers: &Secret) -> Option<&ByteString> {
     peers.data.as_ref()?.get(build::TOKEN_KEYS)
 }
 
-/// Who issued tokens until not long ago, by the file that nodes have now.
+/// Returns the previous issuer, based on the nodes' current file, if the issuer has changed recently.
 fn before(file: &ByteString, issuer: &str, now: Timestamp) -> Option<Value> {
     let file: Value = serde_json::from_slice(&file.0).ok()?;
     if file["issuer"] != issuer {
@@ -64,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_issuer_before_is_kept_for_a_day() {
+    fn previous_issuer_is_accepted_for_a_day() {
         let at = |time: &str| -> Timestamp { time.parse().unwrap() };
         let file = |before: Option<Value>| {
             let mut file = json!({"issuer": "new", "keys": []});

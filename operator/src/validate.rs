@@ -1,8 +1,8 @@
-//! Checks what the CEL rules of the CRD cannot, and checks again what they can: an object that was stored before a
-//! rule existed is not judged by it. A spec that fails is reported in the condition `Valid`.
+//! Validates the spec, and reports errors in the `Valid` condition. It covers what the CRD's CEL rules cannot express. It also
+//! repeats those rules, because they do not apply to objects that were stored before they existed.
 //!
-//! With numbers that cannot work nothing is done. What is wrong with the pods alone keeps a new cluster from being made; one
-//! that runs keeps the pods that it has, and is scaled and repaired as ever.
+//! If core settings such as the replica count are invalid, the operator changes nothing. Invalid pod settings prevent the
+//! creation of a new cluster, but a running cluster keeps its pod template, and is still scaled and repaired.
 
 use crate::build;
 use crate::crd::{CrossSlotTransactions, KeyValueCluster, NAME_LENGTH_MAX, VolumePolicy};
@@ -18,52 +18,52 @@ use kube::ResourceExt;
 use serde_json::Value;
 use uuid::Uuid;
 
-/// How long a volume must have been out of reach for good before it is given up, unless the spec says otherwise.
+/// Default of `spec.replaceAfter`: how long a volume must be permanently unreachable before it is abandoned.
 pub const REPLACE_AFTER_SECONDS: u64 = 30 * 60;
-/// The least that the spec may ask for.
+/// Minimum of `spec.replaceAfter`.
 pub const REPLACE_AFTER_SECONDS_MIN: u64 = 10;
-/// Least limit on copying.
+/// Minimum of `spec.rebalance.maxBytesPerSecond`.
 const COPY_BYTES_PER_SECOND_MIN: i64 = 64 << 10;
-/// The most by which nodes of one zone may outweigh those of another.
+/// Maximum weight of a zone.
 pub const ZONE_WEIGHT_MAX: u32 = 100;
-/// The least limit on memory with which a node works under load, in bytes.
+/// Minimum memory limit at which a node works under load, in bytes.
 pub const MEMORY_BYTES_MIN: u128 = 256 << 20;
-/// The least volume that a node can write to: it keeps room for its own work, in bytes.
+/// Minimum volume size, in bytes. A node reserves space for its own use, and could not write to a smaller volume.
 pub const VOLUME_BYTES_MIN: u128 = 512 << 20;
-/// The most backups that are kept.
+/// Maximum of `spec.backup.keep` and `spec.backup.keepDays`.
 const BACKUPS_KEPT_MAX: u32 = 10_000;
 /// Name of the node's container.
 pub const NODE_CONTAINER: &str = "node";
 
-/// Why a spec cannot be worked on, and what to do about it.
+/// Why a spec is invalid. The message says how to fix it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Invalid {
-    /// The UID is none.
+    /// The UID is not a UUID.
     #[error("metadata.uid {0:?} is not a UUID")]
     Uid(String),
-    /// The name does not work as a name of pods and Services.
+    /// The name is not valid for pods and Services.
     #[error(
         "metadata.name {0:?} must have at most {NAME_LENGTH_MAX} characters, begin with a letter and hold only lowercase letters, digits and '-'; make the resource under another name"
     )]
     Name(String),
-    /// A number is out of its range.
+    /// A number is out of range.
     #[error("spec.{field} is {value}, and must be from {min} to {max}")]
     Range {
-        /// Which.
+        /// Path of the field.
         field: &'static str,
-        /// What it is.
+        /// The invalid value.
         value: i64,
-        /// Least.
+        /// The minimum allowed value.
         min: i64,
-        /// Most.
+        /// The maximum allowed value.
         max: i64,
     },
-    /// Fewer nodes than replicas of each item.
+    /// There are fewer nodes than the replication factor.
     #[error(
         "spec.replicas ({replicas}) must be at least spec.replicationFactor ({n}); raise replicas, or lower replicationFactor"
     )]
     TooFewReplicas {
-        /// Nodes.
+        /// Number of nodes.
         replicas: i32,
         /// Replication factor.
         n: i32,
@@ -71,22 +71,22 @@ pub enum Invalid {
     /// The number of partitions is not a power of two from 16 to 16384.
     #[error("spec.partitions must be a power of two from 16 to 16384, and is {0}")]
     Partitions(i32),
-    /// The ring has more partitions.
+    /// The spec has fewer partitions than the ring.
     #[error(
         "spec.partitions may only grow: the ring has {ring}, and the spec says {spec}; set it to {ring} or more"
     )]
     PartitionsShrunk {
-        /// Of the ring.
+        /// Number of partitions in the ring.
         ring: i32,
-        /// Of the spec.
+        /// Number of partitions in the spec.
         spec: i32,
     },
-    /// Atomic transactions need a higher data level than this.
+    /// Atomic transactions need a higher data level than the cluster has.
     #[error(
         "spec.redis.crossSlotTransactions: Atomic needs data level {LEVEL_ATOMIC}, and the cluster has {0}; raise spec.dataLevel, or choose Batch"
     )]
     AtomicBelowLevel(i32),
-    /// The size is none.
+    /// The volume size is not a positive quantity.
     #[error("spec.storage.size must be a size above zero, such as 10Gi, and is {0:?}")]
     Size(String),
     /// The volumes of a new cluster would be too small to write to.
@@ -94,60 +94,60 @@ pub enum Invalid {
         "spec.storage.size is {0}, and a node needs at least 512Mi: it keeps some room free for its own work; raise it"
     )]
     SizeTooSmall(String),
-    /// The nodes of a new cluster would be killed for memory.
+    /// The nodes of a new cluster would run out of memory.
     #[error("spec.resources.limits.memory is {0}, and a node needs at least 256Mi; raise the limit, or remove it")]
     MemoryTooSmall(String),
-    /// An amount is none.
+    /// A resource quantity is malformed.
     #[error("{field} must be an amount such as 500m, 2 or 4Gi, and is {value}")]
     Quantity {
-        /// Which.
+        /// Path of the field.
         field: String,
-        /// What it is.
+        /// The invalid value.
         value: String,
     },
-    /// The length of time is none.
+    /// `spec.replaceAfter` is malformed or too short.
     #[error(
         "spec.replaceAfter must be a length of time of at least {REPLACE_AFTER_SECONDS_MIN} s, such as 30m, and is {0:?}"
     )]
     ReplaceAfter(String),
-    /// A sidecar has the name of the node's container, or two have one name.
+    /// A sidecar or init container has the same name as another container.
     #[error("spec.podTemplate.sidecars: the name {0:?} is taken; give each sidecar its own name")]
     SidecarName(String),
-    /// A variable of the node's own is set.
+    /// The spec sets a reserved environment variable.
     #[error("spec.podTemplate.env: {0} is set by the operator; remove it")]
     Env(String),
-    /// A server that runs can only be copied into a cluster that clients do not use yet.
+    /// A live migration or standby mode is requested for a cluster that already accepts clients.
     #[error(
         "spec.restore.from: clients use the cluster already, and {0} would take the place of what they write; copy it into a new cluster"
     )]
     CopyTooLate(String),
-    /// A server that runs is copied as a whole.
+    /// `onlyMissing` is set for a live migration, which always copies all keys.
     #[error(
         "spec.restore.onlyMissing is for backups, and {0} is a server that runs, of which everything is copied; remove onlyMissing"
     )]
     CopyOnlyMissing(String),
-    /// Only a folder of backups can be followed.
+    /// `follow` is set together with `onlyMissing`, or for a source that is not a backup directory.
     #[error(
         "spec.restore.follow is for a folder of backups, of which everything is restored, and not for {0}; name one in spec.restore.from, and remove onlyMissing"
     )]
     Follow(String),
-    /// It is no place of backups.
+    /// A backup location is invalid.
     #[error("{field}: {source}; correct it, and put endpoint and credentials into the Secret")]
     Location {
-        /// Which.
+        /// Path of the field.
         field: &'static str,
-        /// What is wrong with it.
+        /// The parse error.
         source: LocationError,
     },
-    /// The schedule is none.
+    /// The backup schedule is invalid.
     #[error("spec.backup.schedule is {schedule:?}: {source}")]
     Schedule {
-        /// What it is.
+        /// The invalid schedule.
         schedule: String,
-        /// What is wrong with it.
+        /// The parse error.
         source: ScheduleError,
     },
-    /// A backup cannot have this name.
+    /// The backup name is invalid.
     #[error(
         "spec.backup.now is {0:?}: the name of a backup must begin with a letter or digit, hold only letters, digits, '.', '_' and '-', and not be 'latest' or end in '.rdb'"
     )]
@@ -155,15 +155,16 @@ pub enum Invalid {
     /// The operator was started without a default image, and the spec names none.
     #[error("spec.image is absent and the operator has no default; set spec.image")]
     NoImage,
-    /// The API server does not take what was built from the spec. What there was of it stays, and everything else goes on.
+    /// The API server rejects an object that was built from the spec. The existing object is kept, and the rest is still
+    /// reconciled.
     #[error("the API server refuses {0}")]
     Refused(String),
 }
 
-/// The spec as the planner takes it.
+/// Validates the spec, and converts it to the planner's input.
 ///
 /// # Errors
-/// [`Invalid`]: the first thing that cannot work.
+/// Fails with the first [`Invalid`] setting.
 pub fn validate(cluster: &KeyValueCluster, default_image: Option<&str>) -> Result<Desired, Invalid> {
     let name = cluster.name_any();
     let uid = cluster.uid().unwrap_or_default();
@@ -223,7 +224,7 @@ fn copy_bytes_per_second(cluster: &KeyValueCluster) -> Result<u64, Invalid> {
 fn data_level(cluster: &KeyValueCluster) -> Result<Option<u32>, Invalid> {
     let level = cluster.spec.data_level;
     let setting = cluster.spec.redis.as_ref().and_then(|redis| redis.cross_slot_transactions);
-    // The level never goes down. A new cluster without one gets the newest.
+    // The data level never decreases. A new cluster that does not set one gets the newest.
     let highest = level.max(cluster.status.as_ref().and_then(|status| status.data_level));
     if let Some(level) = highest.filter(|&level| i64::from(level) < LEVEL_ATOMIC.into())
         && setting == Some(CrossSlotTransactions::Atomic)
@@ -239,7 +240,7 @@ fn replace_after(text: Option<&str>) -> Result<u64, Invalid> {
     long_enough.ok_or_else(|| Invalid::ReplaceAfter(text.to_owned()))
 }
 
-/// Whether pods and Services can be named after it.
+/// Returns whether `name` is valid as the base name of pods and Services.
 fn name_works(name: &str) -> bool {
     let inner = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
     name.len() <= NAME_LENGTH_MAX
@@ -253,10 +254,10 @@ fn range(field: &'static str, value: i32, min: u32, max: u32) -> Result<u32, Inv
     inside.ok_or(Invalid::Range { field, value: value.into(), min: min.into(), max: max.into() })
 }
 
-/// n and the default quorums: a majority where the spec does not say.
+/// Returns the replication factor and the default quorums, which are a majority unless the spec sets them.
 ///
 /// # Errors
-/// [`Invalid`]: the first of them that cannot work.
+/// Fails with the first [`Invalid`] setting.
 pub(crate) fn quorums(cluster: &KeyValueCluster) -> Result<Quorums, Invalid> {
     let spec = &cluster.spec;
     let n = range("replicationFactor", spec.replication_factor, 1, 15)?;
@@ -273,10 +274,10 @@ pub(crate) fn quorums(cluster: &KeyValueCluster) -> Result<Quorums, Invalid> {
     Ok(Quorums { n: small(n), r: small(r), w: small(w), sloppy: consistency.sloppy.unwrap_or(true) })
 }
 
-/// Checks what only concerns the pods.
+/// Validates the settings that affect only the pods.
 ///
 /// # Errors
-/// [`Invalid`]: the first thing that cannot work.
+/// Fails with the first [`Invalid`] setting.
 pub fn check_pods(cluster: &KeyValueCluster, default_image: Option<&str>) -> Result<(), Invalid> {
     let spec = &cluster.spec;
     if spec.image.is_none() && default_image.is_none() {
@@ -305,11 +306,10 @@ pub fn check_pods(cluster: &KeyValueCluster, default_image: Option<&str>) -> Res
     }
 }
 
-/// Checks what the spec says of backups and restores. What is wrong with it keeps neither a cluster from being made nor one from being
-/// looked after.
+/// Validates the backup and restore settings. An error here does not prevent the cluster from being created or reconciled.
 ///
 /// # Errors
-/// [`Invalid`]: the first thing that cannot work.
+/// Fails with the first [`Invalid`] setting.
 pub fn check_backups(cluster: &KeyValueCluster) -> Result<(), Invalid> {
     if let Some(restore) = &cluster.spec.restore {
         let source = Location::of_data(&restore.from);
@@ -341,10 +341,10 @@ fn to_value<T: serde::Serialize>(part: &T) -> Value {
     serde_json::to_value(part).unwrap_or_default()
 }
 
-/// Fields that hold what a user likes, under names that may be those of amounts.
+/// Maps with user-defined keys. They are skipped, because a key could have the same name as a quantity field.
 const FREE: [&str; 5] = ["labels", "annotations", "nodeSelector", "matchLabels", "volumeAttributes"];
 
-/// Looks for amounts that are none. The API server refuses those without a word about the field.
+/// Recursively checks for malformed quantities, which the API server would reject without naming the field.
 fn quantities(field: &str, value: &Value) -> Result<(), Invalid> {
     match value {
         Value::Object(fields) => fields.iter().try_for_each(|(name, value)| {

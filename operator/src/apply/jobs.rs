@@ -1,4 +1,4 @@
-//! Writes the Jobs of backups and restores.
+//! Creates and deletes backup and restore Jobs.
 
 use super::{ActionExecutor, ApplyError, store, unless_refused};
 use crate::build;
@@ -7,20 +7,20 @@ use crate::refusal::Refusal;
 use k8s_openapi::api::batch::v1::{CronJob, Job};
 use kube::ResourceExt;
 
-/// What was written of a [`JobPlan`].
+/// The result of applying a [`JobPlan`].
 #[derive(Debug, Default)]
 pub struct AppliedJobs {
-    /// Names of the Jobs that were made.
+    /// Names of the created Jobs.
     pub made: Vec<String>,
-    /// What the API server refused. Everything else was done.
+    /// Objects that the API server rejected. The other objects were written.
     pub refused: Vec<Refusal>,
 }
 
 impl ActionExecutor<'_> {
-    /// Writes what is planned for backups and restores.
+    /// Applies the plan for backups and restores.
     ///
     /// # Errors
-    /// [`ApplyError`]; what comes before the failed write in the plan was done.
+    /// Fails with an [`ApplyError`]. The writes before the failed one have been applied.
     pub async fn apply_jobs(&self, plan: &JobPlan) -> Result<AppliedJobs, ApplyError> {
         let JobPlan { cron_job, remove_cron_job, create, delete } = plan;
         let mut applied = AppliedJobs::default();

@@ -1,4 +1,4 @@
-//! Publishes the ring, hands it to nodes, and checks by it once more that a node may leave.
+//! Publishes the ring, sends it to nodes, and performs the final check before nodes are removed.
 
 use super::{ActionExecutor, ApplyError, store};
 use crate::build;
@@ -13,8 +13,9 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use kube::ResourceExt;
 
 impl ActionExecutor<'_> {
-    /// A `ConfigMap` with a ring of this cluster is its own, whoever has put it there: it may come from a backup. Returns the version of
-    /// one that an earlier cluster has left, which is to be replaced.
+    /// Verifies that the name of the ring's `ConfigMap` is not taken by an unrelated object. A `ConfigMap` with this cluster's
+    /// ring is accepted whoever created it, because it may come from a backup. If an earlier cluster left one behind, returns its
+    /// resource version, so that it can be replaced.
     pub(super) async fn check_ring_name(&self) -> Result<Option<String>, ApplyError> {
         if self.seen.observed.ring().is_some() {
             return Ok(None);
@@ -28,7 +29,7 @@ impl ActionExecutor<'_> {
         }
     }
 
-    /// Writes the document: created if there is none, else replaced if it is still the one that was observed.
+    /// Creates the ring's `ConfigMap`, or replaces it if it has not changed since it was observed.
     pub(super) async fn publish(&self, ring: &Ring) -> Result<(), ApplyError> {
         let left = self.check_ring_name().await?;
         let version = match &self.seen.observed.stored {
@@ -63,7 +64,8 @@ impl ActionExecutor<'_> {
         join_all(installs).await;
     }
 
-    /// Asks the leaving nodes once more, and makes sure that neither the wish nor the ring is another by now.
+    /// Verifies that neither the spec nor the ring has changed since planning, and queries the leaving nodes again for their
+    /// proofs.
     pub(super) async fn check_again(&self, proofs: &[Proof]) -> Result<(), ApplyError> {
         let read = |what: &'static str| move |source| ApplyError::Read { what: what.to_owned(), source };
         let name = self.cluster.name_any();

@@ -1,5 +1,5 @@
-//! The certificate that clients are shown where the spec asks for another than the cluster's own: from cert-manager, or from a
-//! Secret that somebody keeps.
+//! The server certificate for client connections, if the spec replaces the cluster's own with one from cert-manager or from a
+//! user-managed Secret.
 
 use super::{credentials, metadata};
 use crate::crd::{ClientTls, IssuerRef, KeyValueCluster};
@@ -7,7 +7,7 @@ use k8s_openapi::api::apps::v1::StatefulSet;
 use kube::{CustomResource, ResourceExt};
 use serde::{Deserialize, Serialize};
 
-/// What is asked of cert-manager.
+/// The spec of a cert-manager `Certificate`.
 #[derive(CustomResource, Serialize, Deserialize, Clone, Debug, PartialEq)]
 #[kube(
     group = "cert-manager.io",
@@ -19,32 +19,32 @@ use serde::{Deserialize, Serialize};
 )]
 #[serde(rename_all = "camelCase")]
 pub struct CertificateSpec {
-    /// Where cert-manager puts it.
+    /// The Secret in which cert-manager stores the certificate.
     pub secret_name: String,
-    /// Names that it is for.
+    /// DNS names of the certificate.
     pub dns_names: Vec<String>,
-    /// What it may be used for.
+    /// Permitted key usages.
     pub usages: Vec<String>,
-    /// Its key.
+    /// Private key settings.
     pub private_key: PrivateKey,
-    /// Who issues it.
+    /// The issuer.
     pub issuer_ref: IssuerRef,
 }
 
-/// The key of a certificate.
+/// Private key settings of a certificate.
 #[derive(Serialize, Deserialize, Clone, Debug, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct PrivateKey {
-    /// Kind of the key.
+    /// Key algorithm.
     pub algorithm: String,
-    /// Bits of the key.
+    /// Key size in bits.
     pub size: i32,
-    /// Whether a renewed certificate has another key.
+    /// Whether each renewal generates a new key.
     pub rotation_policy: String,
 }
 
-/// Whether clients speak TLS: as the spec says; if it says nothing they must where users are declared by hand, for their
-/// passwords were chosen with care.
+/// Returns whether clients must use TLS. Unless the spec says otherwise, they must if users are declared manually, so that those
+/// passwords are not sent in plaintext.
 #[must_use]
 pub fn client_tls(cluster: &KeyValueCluster) -> ClientTls {
     let wanted = cluster.spec.tls.as_ref().and_then(|tls| tls.clients);
@@ -52,14 +52,14 @@ pub fn client_tls(cluster: &KeyValueCluster) -> ClientTls {
     wanted.unwrap_or(if declared { ClientTls::Required } else { ClientTls::Optional })
 }
 
-/// Name of the Secret with the certificate that clients are shown; `None`: they are shown the cluster's own.
+/// Returns the name of the Secret with the server certificate for clients, or `None` if nodes use the cluster's own certificate.
 #[must_use]
 pub fn client_certificate_secret(cluster: &KeyValueCluster) -> Option<String> {
     let tls = cluster.spec.tls.as_ref()?;
     tls.secret_name.clone().or_else(|| tls.issuer_ref.as_ref().map(|_| name(cluster)))
 }
 
-/// The order to cert-manager, if the spec names an issuer.
+/// Builds the cert-manager `Certificate`, if the spec names an issuer.
 #[must_use]
 pub fn certificate(cluster: &KeyValueCluster) -> Option<Certificate> {
     let tls = cluster.spec.tls.as_ref()?;
@@ -75,7 +75,8 @@ pub fn certificate(cluster: &KeyValueCluster) -> Option<Certificate> {
     Some(Certificate { metadata: metadata(cluster, name(cluster)), spec })
 }
 
-/// The name of an order that the spec no longer asks for, by what the pods still mount.
+/// Returns the name of a `Certificate` that the spec no longer requires. It is detected by the existing pod template still
+/// mounting its Secret.
 #[must_use]
 pub fn needless_certificate(cluster: &KeyValueCluster, before: Option<&StatefulSet>) -> Option<String> {
     let pod = before?.spec.as_ref()?.template.spec.as_ref()?;

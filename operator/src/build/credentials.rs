@@ -1,4 +1,4 @@
-//! Where a cluster's keys are kept: three Secrets, and a `ConfigMap` with what clients need.
+//! The objects that store a cluster's keys: three Secrets, and a `ConfigMap` with the CA certificates for clients.
 
 use super::metadata;
 use crate::crd::KeyValueCluster;
@@ -12,42 +12,42 @@ use rustls::pki_types::DnsName;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
-/// Keys of the authority's Secret: its certificate, its private key, and the one that signs rings.
+/// Entries of the CA's Secret: the CA certificate, its private key, and the ring signing key.
 pub const AUTHORITY_KEYS: [&str; 3] = ["ca.crt", "ca.key", "ring.key"];
-/// Key of the authorities' certificates in the `ConfigMap` for clients.
+/// Entry with the CA certificates in the `ConfigMap` for clients.
 pub const CLIENTS_KEY: &str = "ca.crt";
-/// Key of the file by which nodes check tokens of `ServiceAccounts`.
+/// Entry with the public keys that nodes use to verify `ServiceAccount` tokens.
 pub const TOKEN_KEYS: &str = "service-accounts.json";
-/// Key of the file with the `KeyValueUser`s of the cluster.
+/// Entry with the ACL file of the cluster's `KeyValueUser`s.
 pub const USERS_KEY: &str = "users.acl";
-/// The annotation that says since when members are told to trust the authorities that they are told to trust.
+/// The annotation that records when the current set of trusted CAs was published to the nodes.
 pub const TRUSTED_SINCE: &str = "annulus.dev/trusted-since";
 
-/// Name of the Secret with the authority's keys. Only the operator reads it; no pod mounts it.
+/// Returns the name of the Secret with the CA's keys. Only the operator reads it; no pod mounts it.
 #[must_use]
 pub fn authority_secret_name(cluster: &str) -> String {
     format!("{cluster}-authority")
 }
 
-/// Name of the Secret with the nodes' credentials, which their pods mount.
+/// Returns the name of the Secret with the nodes' credentials, which their pods mount.
 #[must_use]
 pub fn peers_secret_name(cluster: &str) -> String {
     format!("{cluster}-peers")
 }
 
-/// Name of the Secret with the credentials of guests, which the pods of backups and restores mount.
+/// Returns the name of the Secret with the guest credentials, which backup and restore pods mount.
 #[must_use]
 pub fn guest_secret_name(cluster: &str) -> String {
     format!("{cluster}-guest")
 }
 
-/// Name of the `ConfigMap` by which clients know the nodes.
+/// Returns the name of the `ConfigMap` with the CA certificates that clients use to verify nodes.
 #[must_use]
 pub fn ca_config_map_name(cluster: &str) -> String {
     format!("{cluster}-ca")
 }
 
-/// DNS names of the cluster's Services and pods, as its clients may use them, and those by which it is reached from outside.
+/// Returns the DNS names that clients may use: those of the cluster's Services and pods, and the external names in the spec.
 #[must_use]
 pub fn dns_names(cluster: &KeyValueCluster) -> Vec<String> {
     let (name, namespace) = (cluster.name_any(), cluster.namespace().unwrap_or_default());
@@ -57,12 +57,12 @@ pub fn dns_names(cluster: &KeyValueCluster) -> Vec<String> {
         names.push(format!("*.{name}-nodes.{domain}"));
     }
     names.extend(cluster.spec.service.iter().flat_map(|service| service.names.iter().cloned()));
-    // A namespace may be a number, which no domain is.
+    // A namespace can be all digits, which is invalid as the last label of a DNS name.
     names.retain(|name| DnsName::try_from(name.trim_start_matches("*.")).is_ok());
     names
 }
 
-/// The Secret of a new authority.
+/// Builds the Secret of a new CA.
 #[must_use]
 pub fn authority_secret(cluster: &KeyValueCluster, authority: &Authority, signer: &RingSigner) -> Secret {
     let (key, ring_key) = (authority.key(), signer.key());
@@ -70,8 +70,9 @@ pub fn authority_secret(cluster: &KeyValueCluster, authority: &Authority, signer
     secret(cluster, authority_secret_name(&cluster.name_any()), AUTHORITY_KEYS.into_iter().zip(values))
 }
 
-/// The file by which nodes check tokens of `ServiceAccounts`: who issues them, the public keys, and the audience, which is the
-/// address of the store. So a store that is shown a token cannot use it elsewhere. `before`: who issued them until lately.
+/// Builds the file that nodes use to verify `ServiceAccount` tokens: the issuer, its public keys, and the audience. The audience
+/// is the cluster's address, so that a cluster cannot replay a token elsewhere. `before` is the previous issuer, if it changed
+/// recently.
 #[must_use]
 pub fn token_keys(cluster: &KeyValueCluster, issuer: &str, keys: &Value, before: Option<Value>) -> ByteString {
     let audience = format!("{}.{}.svc", cluster.name_any(), cluster.namespace().unwrap_or_default());
@@ -82,7 +83,7 @@ pub fn token_keys(cluster: &KeyValueCluster, issuer: &str, keys: &Value, before:
     ByteString(file.to_string().into_bytes())
 }
 
-/// The Secret with the nodes' credentials, and with the files by which they know clients, as far as there are any.
+/// Builds the Secret with the nodes' credentials and, if present, the token keys and users with which they authenticate clients.
 #[must_use]
 pub fn peers_secret(
     cluster: &KeyValueCluster,
@@ -99,13 +100,13 @@ pub fn peers_secret(
     peers
 }
 
-/// The Secret with the credentials of guests.
+/// Builds the Secret with the guest credentials.
 #[must_use]
 pub fn guest_secret(cluster: &KeyValueCluster, bundle: &Bundle) -> Secret {
     secret(cluster, guest_secret_name(&cluster.name_any()), bundle.files())
 }
 
-/// The `ConfigMap` for clients.
+/// Builds the `ConfigMap` with the CA certificates for clients.
 #[must_use]
 pub fn ca_config_map(cluster: &KeyValueCluster, bundle: &Bundle) -> ConfigMap {
     ConfigMap {
@@ -115,7 +116,8 @@ pub fn ca_config_map(cluster: &KeyValueCluster, bundle: &Bundle) -> ConfigMap {
     }
 }
 
-/// The same for applications of another namespace. Kubernetes lets it have no owner there, so it stays when the cluster goes.
+/// Builds a copy of the CA `ConfigMap` for applications in another namespace. Owner references cannot cross namespaces, so the
+/// copy remains when the cluster is deleted.
 #[must_use]
 pub fn ca_copy(cluster: &KeyValueCluster, original: &ConfigMap, namespace: &str) -> ConfigMap {
     let store = format!("{}.{}", cluster.name_any(), cluster.namespace().unwrap_or_default());

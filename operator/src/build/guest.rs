@@ -1,4 +1,4 @@
-//! Pods that back a cluster up or restore it: guests of its ring, which speak to nodes and are none.
+//! Backup and restore pods. They are called guests, because they use the peer protocol without being ring members.
 
 use super::stateful_set::{
     CREDENTIALS_DIRECTORY, container_port, credentials_volume, from_field, mount, pod_spec, program,
@@ -18,58 +18,61 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::ResourceExt;
 use std::collections::BTreeMap;
 
-/// The label with the name of the cluster whose guest a pod is. It lets the pod through the cluster's NetworkPolicy. Nodes do not have
-/// it, and guests have none of the labels by which nodes are selected: neither by the operator, nor by what users say of how
-/// nodes are to be spread over hosts.
+/// The label that identifies a guest pod's cluster, and admits the pod through the cluster's NetworkPolicy. Nodes do not have it.
+/// Guests lack the labels that select nodes, so that neither the operator nor the user's scheduling constraints mistake them for
+/// nodes.
 pub const GUEST_OF: &str = "annulus.dev/guest-of";
-/// The label of Jobs and their pods that says what they do: `backup`, `restore` or `backups`.
+/// The label of Jobs and their pods that names their task: `backup`, `restore` or `backups`.
 pub const TASK: &str = "annulus.dev/task";
-/// Port on which a guest tells how far it is.
+/// Port on which a guest reports its progress.
 pub const PROGRESS_PORT: u16 = 9090;
 
-/// Nodes that a guest is told. It learns of the others from them.
+/// Maximum number of seed nodes passed to a guest. It discovers the other nodes from them.
 const NODES_MAX: i32 = 5;
-/// Name of the volume with backups that are on a claim.
+/// Name of the volume for a `pvc://` backup location.
 const CLAIM_VOLUME: &str = "annulus-backup";
 
-/// The variable with the name of the Job that a pod belongs to.
+/// Environment variable with the name of the pod's Job.
 const JOB_NAME: &str = "ANNULUS_JOB_NAME";
-/// The one with its UID: a complete backup of the wanted name is this Job's own, or the name is taken.
+/// Environment variable with the Job's UID. It distinguishes a backup that this Job has completed from another with the same
+/// name.
 const JOB_UID: &str = "ANNULUS_JOB_UID";
-/// The one that lets a restore remove what another one has begun. Programs of earlier versions do not know it, and would refuse a flag.
+/// Environment variable that allows a restore to delete the data of an unfinished earlier restore. It is not a flag, because
+/// older images would reject an unknown flag.
 const ANEW: &str = "ANNULUS_RESTORE_ANEW";
-/// The one that says that data is lost: a restore of the latest backup passes over what is made then.
+/// Environment variable that marks a backup as taken after data loss, so that a restore of `latest` skips it.
 const AFTER_LOSS: &str = "ANNULUS_AFTER_LOSS";
-/// The one that says since when: backups that earlier versions have made since are not marked.
+/// Environment variable with the time of the data loss. It is needed because older releases do not mark the backups that they
+/// take after a loss.
 const LOST_AT: &str = "ANNULUS_LOST_AT";
 
-/// What a guest does.
+/// The task of a guest.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Task {
-    /// Copies everything to a place.
+    /// Takes a backup.
     Backup {
-        /// Name of the backup; `None`: that of the Job, so that a pod which takes the place of another goes on with its backup.
+        /// Name of the backup. Defaults to the Job's name, so that a replacement pod resumes the same backup.
         name: Option<String>,
-        /// How many are kept there.
+        /// Number of recent backups to retain.
         keep: Option<i32>,
-        /// Of how many days one is kept.
+        /// Number of days for which one backup per day is retained.
         keep_days: Option<i32>,
     },
-    /// Restores what is at a place.
+    /// Restores data from a location.
     Restore {
-        /// Only keys that match this pattern.
+        /// Restores only keys that match this pattern.
         keys: Option<String>,
-        /// Only keys that the cluster does not have.
+        /// Restores only keys that the cluster does not have.
         only_missing: bool,
-        /// Each newer backup, too.
+        /// Keeps restoring each newer backup, for a standby cluster.
         follow: bool,
     },
-    /// Lists the backups at a place.
+    /// Lists the backups at a location.
     List,
 }
 
 impl Task {
-    /// As the label has it, and the program.
+    /// Returns the value of the task label, which is also the subcommand of `annulus-node`.
     #[must_use]
     pub fn name(&self) -> &'static str {
         match self {
@@ -80,7 +83,7 @@ impl Task {
     }
 }
 
-/// Labels of a guest's pod.
+/// Returns the labels of a guest pod.
 #[must_use]
 pub fn guest_labels(cluster: &KeyValueCluster, task: &Task) -> BTreeMap<String, String> {
     let name = cluster.name_any();
@@ -98,8 +101,8 @@ pub fn guest_labels(cluster: &KeyValueCluster, task: &Task) -> BTreeMap<String, 
     labels
 }
 
-/// The pod that does a task: scheduled and secured as those of nodes are, but for what only concerns nodes among themselves, and without
-/// sidecars, which would not let it end.
+/// Builds the pod for a task. It has the scheduling and security settings of node pods, except for the constraints that place
+/// nodes relative to each other. It has no sidecars, because they would keep the Job from completing.
 pub(super) fn guest_pod(
     cluster: &KeyValueCluster,
     defaults: &Defaults,
@@ -109,7 +112,7 @@ pub(super) fn guest_pod(
 ) -> PodTemplateSpec {
     let template = cluster.spec.pod_template.clone().unwrap_or_default();
     let mut mounts = template.volume_mounts.clone();
-    // Not those of a node's own volumes.
+    // Drop the mounts that refer to a node's built-in volumes.
     mounts.retain(|mount| template.volumes.iter().any(|volume| volume.name == mount.name));
     mounts.push(mount("tls", CREDENTIALS_DIRECTORY, true));
     let mut volumes = template.volumes.clone();
@@ -159,7 +162,7 @@ pub(super) fn guest_pod(
     }
 }
 
-/// The program, with the Secret for its place as its environment.
+/// Builds the guest's container, with the location's Secret as its environment.
 fn container(
     cluster: &KeyValueCluster,
     defaults: &Defaults,
@@ -186,7 +189,7 @@ fn container(
     }
 }
 
-/// Whether the program of a Job is told that data is lost.
+/// Returns whether a Job is configured to mark its backup as taken after data loss.
 #[must_use]
 pub fn knows_loss(job: &Job) -> bool {
     let pod = job.spec.as_ref().and_then(|spec| spec.template.spec.as_ref());
@@ -195,7 +198,8 @@ pub fn knows_loss(job: &Job) -> bool {
     env.any(|variable| variable.name == AFTER_LOSS)
 }
 
-/// What a node asks for when nothing is said; with the limits of nodes, which some namespaces demand.
+/// Returns the default requests of a node, capped at the nodes' limits. The limits are included because some namespaces require
+/// them.
 fn resources(cluster: &KeyValueCluster) -> ResourceRequirements {
     let limits = cluster.spec.resources.as_ref().and_then(|resources| resources.limits.clone());
     let mut wanted = requests_of_default();
@@ -228,7 +232,7 @@ fn arguments(cluster: &KeyValueCluster, task: &Task, place: &Location) -> Vec<St
         }
         Task::List => arguments.push(format!("--at={url}")),
     }
-    // Kubernetes replaces `$(NAME)` in arguments, which these may hold.
+    // Escape `$` in these user-supplied values, because Kubernetes expands `$(NAME)` in arguments.
     arguments.iter_mut().for_each(|argument| *argument = argument.replace('$', "$$"));
     match task {
         Task::List => return arguments,

@@ -1,4 +1,4 @@
-//! Jobs of backups and restores: a `CronJob` by the schedule, and one Job for each thing that is asked for once.
+//! Backup and restore Jobs: a `CronJob` for the schedule, and a Job for each one-off operation.
 
 use super::guest::{TASK, Task, guest_pod};
 use super::{CLUSTER_UID, Defaults, clients_wait, copies_too_late, hex, labels, metadata, sign};
@@ -14,115 +14,115 @@ use serde::Deserialize;
 use sha2::{Digest, Sha256};
 use std::collections::BTreeMap;
 
-/// The annotation of a cluster by which `kubectl annulus` asks for a Job.
+/// The cluster annotation with which `kubectl annulus` requests a Job.
 pub const REQUEST: &str = "annulus.dev/request";
 
-/// Exit code of the program when it would fail again.
+/// Exit code for a permanent error, which is not retried.
 const FAILS_FOR_GOOD: i32 = 2;
 const HOUR: i64 = 3600;
-/// A backup that takes longer is given up, so that the next ones are made.
+/// Deadline of a backup or a `kubectl annulus` request, so that a stuck Job does not block later ones.
 const BACKUP_SECONDS_MAX: i64 = 24 * HOUR;
-/// A restore that takes longer is given up.
+/// Deadline of the initial restore.
 const RESTORE_SECONDS_MAX: i64 = 7 * 24 * HOUR;
-/// A copy of a server follows it until a person ends it.
+/// Deadline of a live migration from Redis, which runs until an administrator ends it.
 const COPY_SECONDS_MAX: i64 = 365 * 24 * HOUR;
-/// A cluster follows another one as long as both are there.
+/// Deadline of a standby's restore Job. It is effectively unlimited, because the Job runs as long as both clusters exist.
 const FOLLOW_SECONDS_MAX: i64 = 100 * COPY_SECONDS_MAX;
-/// Pods that may fail before a Job does. Between them is a pause that doubles from 10 s to 10 minutes.
+/// Number of retries of a backup Job. The backoff between them doubles from 10 s up to 10 minutes.
 const BACKUP_RETRIES: i32 = 4;
-/// The same of the restore that a cluster begins with: it is told what is wrong, and goes on for hours once that is mended.
+/// Number of retries of the initial restore. They last for hours, so that the restore resumes once the reported problem is fixed.
 const RESTORE_RETRIES: i32 = 20;
-/// The same of one that follows another cluster for years. Between them are ten minutes at most.
+/// Number of retries of a standby's restore Job, which runs for years. The backoff is at most ten minutes.
 const FOLLOW_RETRIES: i32 = 10_000;
-/// The same where a person waits.
+/// Number of retries for a `kubectl annulus` request, which a user is waiting for.
 const REQUEST_RETRIES: i32 = 1;
-/// For so long a backup can begin late.
+/// Maximum delay with which a scheduled backup may still start.
 const STARTED_LATE_SECONDS_MAX: i64 = HOUR;
-/// Jobs by the schedule that are kept, of those that succeeded and of those that failed.
+/// Number of successful scheduled Jobs to retain, and likewise of failed ones.
 const HISTORY: i32 = 3;
-/// After so long the Job of a request is removed.
+/// Time after which the finished Job of a request is deleted.
 const REQUEST_KEPT_SECONDS: i32 = 24 * 3600;
 
-/// What `kubectl annulus` asks for.
+/// A request from `kubectl annulus`.
 #[derive(Deserialize, Clone, Debug, PartialEq, Eq)]
 #[serde(deny_unknown_fields)]
 pub struct Request {
-    /// Tells it from others.
+    /// Unique ID of the request.
     pub id: String,
-    /// What is to be done.
+    /// The requested operation.
     pub command: Command,
 }
 
-/// What is to be done. Where no place is named, it is that of `spec.backup`.
+/// A requested operation. The location defaults to that of `spec.backup`.
 #[derive(Deserialize, Clone, Debug, PartialEq, Eq)]
 #[serde(rename_all = "camelCase", rename_all_fields = "camelCase", deny_unknown_fields)]
 pub enum Command {
-    /// A backup at once.
+    /// Takes a backup now.
     Backup {
-        /// Its name.
+        /// Name of the backup.
         name: Option<String>,
     },
-    /// A list of the backups.
+    /// Lists the backups.
     Backups {
-        /// Where they are.
+        /// The backup directory.
         at: Option<String>,
-        /// Secret for that place.
+        /// Secret with the credentials for `at`.
         secret_name: Option<String>,
     },
-    /// Keys of a backup are written into the cluster.
+    /// Restores keys from a backup into the cluster.
     Restore {
-        /// Which backup.
+        /// Name or URL of the backup.
         from: String,
-        /// Secret for that place.
+        /// Secret with the credentials for `from`, if that is a URL.
         secret_name: Option<String>,
-        /// Which keys, as a pattern.
+        /// Pattern of the keys to restore.
         keys: String,
-        /// Whether those that the cluster has stay as they are. Else they are replaced.
+        /// Whether to keep existing keys instead of overwriting them.
         #[serde(default)]
         only_missing: bool,
     },
 }
 
-/// Why a request was not carried out.
+/// Why a request cannot be executed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RequestError {
-    /// The annotation holds something else.
+    /// The annotation is not a valid request.
     #[error("{0}")]
     Unreadable(String),
-    /// No place is named, neither by the request nor by the spec.
+    /// Neither the request nor the spec names a location.
     #[error("the cluster has no spec.backup; set it, or name a place")]
     NoPlace,
-    /// The place is none.
+    /// The location is invalid.
     #[error(transparent)]
     Location(#[from] LocationError),
-    /// The name of the backup does not work.
+    /// The backup name is invalid.
     #[error(
         "{0:?} cannot be the name of a backup: it must begin with a letter or digit, have at most 63 of letters, digits, '.', '_' and '-', and not be 'latest' or end in '.rdb'"
     )]
     Name(String),
 }
 
-/// What a Job is made for.
+/// The reason for a one-off Job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Purpose {
     /// `spec.backup.now`.
     Now,
     /// `spec.restore`.
     Restore,
-    /// A request of `kubectl annulus`.
+    /// A request from `kubectl annulus`.
     Request,
 }
 
-/// The request in the annotation; `None`: there is none.
+/// Returns the request in the cluster's annotation, if there is one.
 ///
 /// # Errors
-/// [`RequestError::Unreadable`] when it cannot be read.
+/// Fails with [`RequestError::Unreadable`] if the annotation cannot be parsed.
 pub fn request(cluster: &KeyValueCluster) -> Result<Option<Request>, RequestError> {
     let Some(text) = cluster.annotations().get(REQUEST) else { return Ok(None) };
     serde_json::from_str(text).map(Some).map_err(|error| RequestError::Unreadable(error.to_string()))
 }
 
-/// The `CronJob` of backups, if the spec has a schedule.
+/// Builds the backup `CronJob`, if the spec has a schedule.
 #[must_use]
 pub fn cron_job(cluster: &KeyValueCluster, defaults: &Defaults) -> Option<CronJob> {
     let backup = cluster.spec.backup.as_ref()?;
@@ -132,7 +132,7 @@ pub fn cron_job(cluster: &KeyValueCluster, defaults: &Defaults) -> Option<CronJo
         metadata: metadata(cluster, cron_job_name(&cluster.name_any())),
         spec: Some(CronJobSpec {
             schedule,
-            // A part of what is being restored would pass for the newest backup.
+            // Suspended during the initial restore. Otherwise a backup of partly restored data would become the latest one.
             suspend: clients_wait(cluster).then_some(true),
             time_zone: Some("Etc/UTC".to_owned()),
             concurrency_policy: Some("Forbid".to_owned()),
@@ -153,14 +153,14 @@ pub fn cron_job(cluster: &KeyValueCluster, defaults: &Defaults) -> Option<CronJo
     Some(cron_job)
 }
 
-/// Name of the `CronJob` of backups.
+/// Returns the name of the backup `CronJob`.
 #[must_use]
 pub fn cron_job_name(cluster: &str) -> String {
     format!("{cluster}-backup")
 }
 
-/// The Jobs that are asked for once, whether they are done or not; and the request that cannot be carried out, by its id. What is wrong
-/// with the spec is told by [`crate::validate`], and no Job is made of it.
+/// Builds the requested one-off Jobs, including those that have already run. Also returns the ID and error of a request that
+/// cannot be executed. Invalid parts of the spec produce no Job; [`crate::validate`] reports them.
 #[must_use]
 pub fn jobs(
     cluster: &KeyValueCluster,
@@ -193,7 +193,7 @@ pub fn jobs(
         let secret_name = restore.secret_name.as_deref().unwrap_or_default();
         let only_missing = if restore.only_missing { " onlyMissing" } else { "" };
         let key = match restore.follow {
-            // It runs for years, and is to be that of the release and the spec in force.
+            // This Job runs for years, so its name depends on its whole spec. An upgrade or a spec change then replaces it.
             true => serde_json::to_string(&job_spec(cluster, defaults, &errand)).unwrap_or_default(),
             false => format!("{} {secret_name}{only_missing}", restore.from),
         };
@@ -234,7 +234,7 @@ fn on_request(
         Command::Restore { from, secret_name, keys, only_missing } => {
             let place = match from.contains("://") {
                 true => (from, secret_name),
-                // The name of one of the cluster's own.
+                // `from` names one of the cluster's own backups.
                 false => {
                     let (to, secret_name) = usual()?;
                     (format!("{}/{from}", to.trim_end_matches('/')), secret_name)
@@ -254,7 +254,7 @@ fn on_request(
     Ok(job(cluster, defaults, &errand, id))
 }
 
-/// What one Job does, and how long it tries.
+/// The parameters of a Job: its task, location and limits.
 struct Errand<'a> {
     task: Task,
     place: &'a Location,
@@ -264,7 +264,7 @@ struct Errand<'a> {
     kept_seconds: Option<i32>,
 }
 
-/// A backup that the spec asks for.
+/// Returns the parameters of a backup that the spec requests.
 fn of_backup<'a>(backup: &'a Backup, place: &'a Location, name: Option<String>) -> Errand<'a> {
     Errand {
         task: Task::Backup { name, keep: backup.keep, keep_days: backup.keep_days },
@@ -276,7 +276,7 @@ fn of_backup<'a>(backup: &'a Backup, place: &'a Location, name: Option<String>) 
     }
 }
 
-/// A Job whose name follows from `key`, so that none is made twice.
+/// Builds a Job whose name is derived from `key`, so that it cannot be created twice.
 fn job(cluster: &KeyValueCluster, defaults: &Defaults, errand: &Errand<'_>, key: &str) -> Job {
     let name = format!("{}-{}-{}", cluster.name_any(), errand.task.name(), hex(&Sha256::digest(key)[..4]));
     let metadata = ObjectMeta { labels: Some(job_labels(cluster, &errand.task)), ..metadata(cluster, name) };
@@ -301,7 +301,7 @@ fn job_spec(cluster: &KeyValueCluster, defaults: &Defaults, errand: &Errand<'_>)
         }),
         on_pod_conditions: None,
     };
-    // Such as a host that is drained.
+    // Disruptions, such as the drain of a host, do not count as failures.
     let disrupted = PodFailurePolicyRule {
         action: "Ignore".to_owned(),
         on_exit_codes: None,

@@ -1,4 +1,4 @@
-//! The objects of a cluster, each a function of the spec and nothing else: YAML in, objects out.
+//! Builds the Kubernetes objects of a cluster. Each one is a pure function of the `KeyValueCluster` and the operator's defaults.
 
 mod client_certificate;
 mod credentials;
@@ -49,31 +49,31 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 use std::hash::{Hash, Hasher};
 
-/// The label that every object of a cluster has, with the cluster's name.
+/// The label with the cluster's name, which all its objects have.
 pub const CLUSTER: &str = "annulus.dev/cluster";
-/// The label of a volume claim that says for which cluster, by UID, it was made.
+/// The PVC label with the UID of the cluster for which the PVC was created.
 pub const CLUSTER_UID: &str = "annulus.dev/cluster-uid";
-/// The annotation that says from what an object was built.
+/// The annotation with a fingerprint of the desired object, which is used to detect changes.
 pub const BUILT_FROM: &str = "annulus.dev/built-from";
 
-/// The annotation of the `StatefulSet` that says when Kubernetes was last asked to try again to make its pods.
+/// The `StatefulSet` annotation with the last time that the operator made Kubernetes retry creating its pods.
 pub const RETRIED: &str = "annulus.dev/retried";
 
-/// User and group of nodes, unless Kubernetes chooses.
+/// Default user and group ID of nodes.
 pub const NODE_USER: i64 = 65532;
 
-/// What an operator adds to every cluster.
+/// Operator settings that apply to every cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Defaults {
-    /// Image of nodes whose spec names none.
+    /// Node image for clusters that do not set `spec.image`.
     pub node_image: Option<String>,
-    /// Namespace that the operator runs in, from which it asks nodes.
+    /// The operator's namespace, from which it connects to nodes.
     pub operator_namespace: String,
-    /// User and group that nodes run as; `None`: Kubernetes chooses, as OpenShift does for each namespace.
+    /// User and group ID of nodes. With `None`, the platform assigns one, as OpenShift does per namespace.
     pub user: Option<i64>,
 }
 
-/// Labels by which the pods of a cluster are selected. They never change.
+/// Returns the labels that select a cluster's pods. They never change.
 #[must_use]
 pub fn selector(name: &str) -> BTreeMap<String, String> {
     BTreeMap::from([
@@ -83,7 +83,7 @@ pub fn selector(name: &str) -> BTreeMap<String, String> {
     ])
 }
 
-/// The selector as text.
+/// Returns the pod selector as a string.
 #[must_use]
 pub fn selector_text(name: &str) -> String {
     let pairs: Vec<String> = selector(name).into_iter().map(|(key, value)| format!("{key}={value}")).collect();
@@ -94,14 +94,14 @@ fn label_selector(name: &str) -> LabelSelector {
     LabelSelector { match_labels: Some(selector(name)), ..LabelSelector::default() }
 }
 
-/// Labels of every object.
+/// Returns the labels that every object has.
 fn labels(name: &str) -> BTreeMap<String, String> {
     let mut labels = selector(name);
     labels.insert("app.kubernetes.io/managed-by".to_owned(), "annulus-operator".to_owned());
     labels
 }
 
-/// Metadata of an object that goes when the cluster goes.
+/// Returns the metadata of an object that the cluster owns, and that is garbage-collected with it.
 fn metadata(cluster: &KeyValueCluster, name: String) -> ObjectMeta {
     ObjectMeta {
         name: Some(name),
@@ -112,27 +112,29 @@ fn metadata(cluster: &KeyValueCluster, name: String) -> ObjectMeta {
     }
 }
 
-/// Every object that is built from the spec alone.
+/// The desired objects that depend only on the spec.
 #[derive(Clone, Debug)]
 pub struct Built {
-    /// Names each node.
+    /// The headless Service that gives each node a DNS name.
     pub nodes_service: Service,
-    /// For clients.
+    /// The Service for clients.
     pub client_service: Service,
-    /// The disruption budget.
+    /// The `PodDisruptionBudget`.
     pub pod_disruption_budget: PodDisruptionBudget,
-    /// The policy, if wanted.
+    /// The `NetworkPolicy`, unless the spec disables it.
     pub network_policy: Option<NetworkPolicy>,
-    /// Without replicas, which the planner decides.
+    /// The `StatefulSet`, without its replica count, which the planner decides.
     pub stateful_set: StatefulSet,
-    /// The order for the certificate that clients are shown, if cert-manager issues it. Whether it is there is seen by the nodes.
+    /// The cert-manager `Certificate` for client connections, if the spec names an issuer. The nodes report whether it has been
+    /// issued.
     pub certificate: Option<Certificate>,
-    /// Name of the Secret with the cluster's user, unless users are declared. It is made once, with a password by chance.
+    /// Name of the default user's Secret, unless the spec declares its own users. It is created once, with a random password.
     pub user_secret: Option<String>,
 }
 
 impl Built {
-    /// Allows no host to be drained: a node whose data is lost is being filled again, and counts as healthy before it is.
+    /// Blocks all evictions. This is needed while a node that lost its data is being rebuilt, because its pod is ready before
+    /// that finishes.
     pub fn forbid_drains(&mut self) {
         if let Some(spec) = &mut self.pod_disruption_budget.spec {
             spec.max_unavailable = Some(IntOrString::Int(0));
@@ -140,7 +142,7 @@ impl Built {
         sign(&mut self.pod_disruption_budget);
     }
 
-    /// Leaves the pods as they are: what the spec says of them cannot be had.
+    /// Keeps the existing pod template, for when the one from the spec is invalid or was rejected.
     pub fn keep_pods(&mut self, there: &StatefulSet) {
         let (Some(spec), Some(kept)) = (&mut self.stateful_set.spec, &there.spec) else { return };
         spec.template = kept.template.clone();
@@ -148,7 +150,7 @@ impl Built {
         self.stateful_set.annotations_mut().insert(BUILT_FROM.to_owned(), fingerprint);
     }
 
-    /// The spec of an object that others may change, by kind and name.
+    /// Returns the desired spec of the object with this kind and name, if it is one that is checked for manual edits.
     #[must_use]
     pub fn spec_of(&self, kind: &str, name: &str) -> Option<Value> {
         let service =
@@ -161,7 +163,7 @@ impl Built {
         }
     }
 
-    /// What each object was built from, by kind and name.
+    /// Returns the fingerprint of each object, by kind and name.
     #[must_use]
     pub fn fingerprints(&self) -> BTreeMap<(&'static str, String), Option<String>> {
         let Self {
@@ -184,13 +186,13 @@ impl Built {
         ]
         .into_iter()
         .chain(network_policy.iter().map(|policy| entry("NetworkPolicy", policy.name_any(), policy.annotations())))
-        // It has to be there; what is in it is never compared.
+        // The Secret only has to exist; its contents are never compared.
         .chain(user_secret.iter().map(|name| (("Secret", name.clone()), None)))
         .collect()
     }
 }
 
-/// Builds every object of a cluster but the ring's `ConfigMap`.
+/// Builds all objects of a cluster except the ring's `ConfigMap`.
 #[must_use]
 pub fn build(cluster: &KeyValueCluster, defaults: &Defaults, claim_size: Option<&Quantity>) -> Built {
     let mut built = Built {
@@ -210,13 +212,13 @@ pub fn build(cluster: &KeyValueCluster, defaults: &Defaults, claim_size: Option<
     built
 }
 
-/// Digits of a hash.
+/// Encodes bytes as hexadecimal.
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// A short text that differs when what was built differs. It is stable between runs of one version of the operator,
-/// and another version only writes its objects once more.
+/// Returns a short hash of a desired object. It is stable across runs of one operator version. If another version computes a
+/// different hash, it merely rewrites the objects once.
 fn fingerprint<T: Serialize>(built: &T) -> String {
     let text = serde_json::to_string(built).unwrap_or_default();
     let mut hasher = std::collections::hash_map::DefaultHasher::new();
@@ -224,7 +226,7 @@ fn fingerprint<T: Serialize>(built: &T) -> String {
     format!("{:016x}", hasher.finish())
 }
 
-/// Notes in an object from what it was built.
+/// Stores an object's fingerprint in its `BUILT_FROM` annotation. This is not a cryptographic signature.
 fn sign<T: Serialize + ResourceExt>(built: &mut T) {
     let fingerprint = fingerprint(built);
     built.annotations_mut().insert(BUILT_FROM.to_owned(), fingerprint);

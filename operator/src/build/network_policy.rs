@@ -1,4 +1,4 @@
-//! Who may talk to which port of a node.
+//! The `NetworkPolicy` that restricts access to the nodes' ports.
 
 use super::{CLUSTER, Defaults, GUEST_OF, is_closed, label_selector, metadata};
 use crate::crd::{KeyValueCluster, ServiceType};
@@ -10,12 +10,16 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use kube::ResourceExt;
 use std::collections::BTreeMap;
 
-/// Label of the operator's pods, as the chart makes them.
+/// Label of the operator's pods, as the chart sets it.
 const OPERATOR: (&str, &str) = ("app.kubernetes.io/name", "annulus-operator");
 
-/// The policy, unless the spec wants none: the peer port, over which rings are installed, from the cluster's own pods, those that back
-/// it up or restore it, and the operator alone; metrics from any pod; clients' ports from where the spec says. If it does not, from any pod, and from
-/// everywhere when the Service is open to the outside.
+/// Builds the `NetworkPolicy`, unless the spec disables it.
+///
+/// * The peer port, over which rings are installed, accepts only the cluster's nodes, its backup and restore pods, and the
+///   operator.
+/// * The metrics port accepts all pods.
+/// * The client ports accept the sources in the spec. By default they accept all pods, or all sources if the Service is exposed
+///   externally.
 #[must_use]
 pub fn network_policy(cluster: &KeyValueCluster, defaults: &Defaults) -> Option<NetworkPolicy> {
     if !cluster.spec.network_policy {
@@ -46,7 +50,7 @@ pub fn network_policy(cluster: &KeyValueCluster, defaults: &Defaults) -> Option<
         NetworkPolicyIngressRule { ports: Some(ports(&["http"])), from: Some(vec![any_pod]) },
         NetworkPolicyIngressRule { ports: Some(ports(&["peer"])), from: Some(vec![peers, guests, operator]) },
     ];
-    // Some clients know nodes by their names, and need no Service.
+    // A closed cluster needs its client ports blocked too, because some clients bypass the Service and connect to nodes by name.
     let rules = (!is_closed(cluster)).then_some(clients).into_iter().chain(others).collect();
     Some(NetworkPolicy {
         metadata: metadata(cluster, name.clone()),

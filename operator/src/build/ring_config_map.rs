@@ -1,4 +1,4 @@
-//! The durable copy of the ring document. Written by compare-and-swap, unlike the other objects.
+//! The durable copy of the ring document. Unlike the other objects, it is written with compare-and-swap.
 
 use super::metadata;
 use crate::crd::KeyValueCluster;
@@ -8,20 +8,20 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use kube::ResourceExt;
 use std::collections::BTreeMap;
 
-/// Key of the document in the `ConfigMap`, and the name of the file that nodes see.
+/// Key of the ring document in the `ConfigMap`, which is also its file name in the pods.
 pub const RING_KEY: &str = "ring.json";
 /// Key of the operator's signature of the document.
 pub const SIGNATURE_KEY: &str = "ring.sig";
-/// The annotation with the epoch, for people.
+/// The annotation with the epoch. It is only informational.
 const EPOCH: &str = "annulus.dev/epoch";
 
-/// Name of the `ConfigMap`.
+/// Returns the name of the ring's `ConfigMap`.
 #[must_use]
 pub fn ring_config_map_name(cluster: &str) -> String {
     format!("{cluster}-ring")
 }
 
-/// The `ConfigMap`, to replace the one with this resource version, or to be created.
+/// Builds the ring's `ConfigMap`. `resource_version` is that of the `ConfigMap` to replace, or `None` to create one.
 #[must_use]
 pub fn ring_config_map(
     cluster: &KeyValueCluster,
@@ -40,7 +40,7 @@ pub fn ring_config_map(
     }
 }
 
-/// The document in a `ConfigMap` and what is said to be its signature; `None`: there is no document.
+/// Returns the ring document in a `ConfigMap` with its unverified signature, or `None` if there is no document.
 #[must_use]
 pub fn signed_ring(config_map: &ConfigMap) -> Option<SignedRing> {
     let document = config_map.data.as_ref()?.get(RING_KEY)?.clone();

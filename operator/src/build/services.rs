@@ -1,4 +1,4 @@
-//! Two Services: one that names each node, and one for clients.
+//! The cluster's two Services: a headless one that gives each node a DNS name, and one for clients.
 
 use super::{metadata, selector};
 use crate::crd::{ClientService, JobPhase, KeyValueCluster, Restore};
@@ -9,12 +9,13 @@ use kube::ResourceExt;
 
 /// Port of the peer protocol and of the operator's requests.
 pub const PEER_PORT: u16 = 7400;
-/// Port of Redis clients.
+/// Port for Redis clients.
 pub const RESP_PORT: u16 = 6379;
 const GRPC_PORT: u16 = 7379;
 const HTTP_PORT: u16 = 9090;
 
-/// The headless Service that gives each node its name. Nodes find each other by it before they are ready.
+/// Builds the headless Service that gives each node its DNS name. It includes unready pods, so that nodes can find each other
+/// during startup.
 #[must_use]
 pub fn nodes_service(cluster: &KeyValueCluster) -> Service {
     let name = cluster.name_any();
@@ -32,10 +33,11 @@ pub fn nodes_service(cluster: &KeyValueCluster) -> Service {
     }
 }
 
-/// A label that no pod has.
+/// A label that no pod has. Adding it to the Service's selector blocks clients.
 const NOBODY: &str = "annulus.dev/opens-after-restore";
 
-/// Whether clients are kept out, since the cluster begins with a restore that is not complete. One that has served before stays open.
+/// Returns whether clients are blocked because the cluster's initial restore is incomplete. A cluster that has already served
+/// clients is not blocked for a restore.
 #[must_use]
 pub fn clients_wait(cluster: &KeyValueCluster) -> bool {
     let status = cluster.status.as_ref();
@@ -45,17 +47,18 @@ pub fn clients_wait(cluster: &KeyValueCluster) -> bool {
     }
 }
 
-/// Whether a client that reaches nodes without the Service would lose what it writes, or nobody would find it.
+/// Returns whether direct connections to nodes must be blocked too. Writes to a standby would be deleted, and writes to a fenced
+/// primary would never reach the new primary.
 #[must_use]
 pub fn is_closed(cluster: &KeyValueCluster) -> bool {
     let follows = cluster.spec.restore.as_ref().is_some_and(|restore| restore.follow);
-    // The last backup is completed when the spec no longer says so.
+    // After `follow` is removed, the standby stays closed until it has finished restoring the last backup.
     let status = cluster.status.as_ref().and_then(|status| status.restore.as_ref());
     let has_followed = status.is_some_and(|restore| restore.up_to.is_some());
     taken_over(cluster).is_some() || (follows || has_followed) && clients_wait(cluster)
 }
 
-/// Whether the cluster follows another one, and holds what that had at some time.
+/// Returns whether the cluster is a standby that has restored at least one backup.
 #[must_use]
 pub fn follows(cluster: &KeyValueCluster) -> bool {
     let status = cluster.status.as_ref().and_then(|status| status.restore.as_ref());
@@ -63,14 +66,14 @@ pub fn follows(cluster: &KeyValueCluster) -> bool {
     is_asked && clients_wait(cluster) && status.is_some_and(|restore| restore.up_to.is_some())
 }
 
-/// Which cluster has taken over from this one, so that clients are kept out.
+/// Returns the promoted standby that has replaced this cluster, if any. This cluster is then fenced, and blocks clients.
 #[must_use]
 pub fn taken_over(cluster: &KeyValueCluster) -> Option<&String> {
     cluster.status.as_ref()?.backup.as_ref()?.last_success.as_ref()?.taken_over.as_ref()
 }
 
-/// Whether a server that runs was to be copied into a cluster that clients use already, or another cluster followed by it: what they
-/// write would be deleted.
+/// Returns whether the spec requests a live migration or standby mode for a cluster that already accepts clients. Either would
+/// delete the clients' writes.
 #[must_use]
 pub fn copies_too_late(cluster: &KeyValueCluster) -> bool {
     if cluster.spec.restore.as_ref().is_some_and(|restore| restore.follow) {
@@ -82,7 +85,7 @@ pub fn copies_too_late(cluster: &KeyValueCluster) -> bool {
     cluster.spec.restore.as_ref().is_some_and(is_server) && !clients_wait(cluster) && !is_done
 }
 
-/// The Service that clients use: any ready node serves any key.
+/// Builds the Service for clients. Any ready node can serve any key.
 #[must_use]
 pub fn client_service(cluster: &KeyValueCluster) -> Service {
     let name = cluster.name_any();
@@ -118,7 +121,7 @@ pub fn client_service(cluster: &KeyValueCluster) -> Service {
     service
 }
 
-/// `host:port` of a node, by the name that it keeps over restarts.
+/// Returns a node's `host:port`, using its DNS name, which is stable across restarts.
 #[must_use]
 pub fn node_address(cluster: &str, namespace: &str, pod: &str, port: u16) -> String {
     format!("{pod}.{cluster}-nodes.{namespace}.svc:{port}")

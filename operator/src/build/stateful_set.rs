@@ -1,7 +1,7 @@
 //! The `StatefulSet` whose pods are the nodes.
 //!
-//! Pods start together (`Parallel`) and are never restarted by Kubernetes itself (`OnDelete`): the planner decides
-//! when each may go.
+//! Pods start concurrently (`Parallel`), and Kubernetes never rolls them (`OnDelete`): the planner decides when each one may
+//! restart.
 
 use super::{
     CLUSTER_UID, Defaults, client_certificate_secret, client_tls, label_selector, labels, metadata,
@@ -27,14 +27,15 @@ use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use uuid::Uuid;
 
-/// The annotation with the number of replicas that the operator wrote.
+/// The annotation with the replica count that the operator last wrote.
 pub const REPLICAS: &str = "annulus.dev/replicas";
-/// The annotation with the incarnations whose pods were let go on proof.
+/// The annotation with the incarnations whose pods were removed after they proved that they had handed off their data.
 pub const PROVEN: &str = "annulus.dev/proven";
-/// The annotation of pods whose cluster is closed, since another one has taken over.
+/// The pod annotation that is set while the cluster is fenced because a standby has replaced it.
 const CLOSED: &str = "annulus.dev/closed";
 
-/// Services send clients to a pod that is ending for a moment more: until all hosts know that it does. So long it goes on at most.
+/// Maximum time for which a terminating node keeps serving. Services still route clients to its pod until all hosts have updated
+/// their endpoints.
 const STOP_DELAY_SECONDS_MAX: i64 = 5;
 const RING_DIRECTORY: &str = "/etc/annulus/ring";
 pub(super) const CREDENTIALS_DIRECTORY: &str = "/etc/annulus/tls";
@@ -42,16 +43,16 @@ const CLIENT_CERTIFICATE_DIRECTORY: &str = "/etc/annulus/client-tls";
 const USERS_DIRECTORY: &str = "/etc/annulus/users";
 const USERS_FILE: &str = "users.acl";
 
-/// The `StatefulSet`, but for what the planner decides: see [`scaled`]. `claim_size` is the size in the claim template
-/// of the `StatefulSet` that exists: Kubernetes does not let it be changed, so claims are made larger one by one.
+/// Builds the `StatefulSet`, except for the fields that the planner decides: see [`scaled`]. `claim_size` is the size in the
+/// existing `StatefulSet`'s claim template. Kubernetes does not allow changing it, so PVCs are expanded individually.
 #[must_use]
 pub fn stateful_set(cluster: &KeyValueCluster, defaults: &Defaults, claim_size: Option<&Quantity>) -> StatefulSet {
     let name = cluster.name_any();
     let template = cluster.spec.pod_template.clone().unwrap_or_default();
     let retention = StatefulSetPersistentVolumeClaimRetentionPolicy {
-        // Volumes go with the cluster if the spec says so, and not with its `StatefulSet`: see `ownership::claim_patch`.
+        // `onDelete: Delete` ties the PVCs to the cluster instead of its `StatefulSet`: see `ownership::claim_patch`.
         when_deleted: Some("Retain".to_owned()),
-        // The planner deletes volumes after a scale in itself, on proof.
+        // After scaling in, the planner deletes volumes itself, once their data is proven to be handed off.
         when_scaled: Some("Retain".to_owned()),
     };
     StatefulSet {
@@ -73,7 +74,7 @@ pub fn stateful_set(cluster: &KeyValueCluster, defaults: &Defaults, claim_size: 
     }
 }
 
-/// Adds what the planner decides: how many pods, and who was let go on proof.
+/// Sets the fields that the planner decides: the replica count, and the incarnations that were proven safe to remove.
 #[must_use]
 pub fn scaled(mut stateful_set: StatefulSet, replicas: u32, proven: &BTreeSet<Uuid>) -> StatefulSet {
     if let Some(spec) = &mut stateful_set.spec {
@@ -88,8 +89,8 @@ pub fn scaled(mut stateful_set: StatefulSet, replicas: u32, proven: &BTreeSet<Uu
     stateful_set
 }
 
-/// What makes the pod template of a `StatefulSet` that there is the one that was built, whoever has changed it. Annotations that
-/// others have set stay.
+/// Returns a merge patch that resets the pod template of the existing `StatefulSet` to the desired one, regardless of who changed
+/// it. Annotations that others have added are preserved.
 #[must_use]
 pub fn template_patch(there: &StatefulSet, built: &StatefulSet) -> Value {
     let template = |set: &StatefulSet| json!(set.spec.as_ref().map(|spec| &spec.template));
@@ -97,7 +98,8 @@ pub fn template_patch(there: &StatefulSet, built: &StatefulSet) -> Value {
     json!({"metadata": {"resourceVersion": there.resource_version()}, "spec": {"template": template}})
 }
 
-/// A merge patch that turns one value into another: lists are replaced as a whole, and null removes.
+/// Returns a JSON merge patch that turns `there` into `wanted`, but removes no annotations. Lists are replaced whole, and null
+/// removes a field.
 fn replacing(there: &Value, wanted: &Value) -> Value {
     let (Value::Object(there), Value::Object(wanted)) = (there, wanted) else { return wanted.clone() };
     let stays = |name: &String| wanted.contains_key(name) || name == "annotations";
@@ -115,7 +117,7 @@ fn pod_template(cluster: &KeyValueCluster, defaults: &Defaults, template: &PodTe
     pod_labels.extend(labels(&name));
     let mut annotations = template.annotations.clone();
     if taken_over(cluster).is_some() {
-        // Pods are restarted for it, which ends the connections that clients have.
+        // Changing the template restarts the pods, which closes existing client connections.
         annotations.insert(CLOSED.to_owned(), "true".to_owned());
     }
     let mut containers = vec![node(cluster, defaults, template)];
@@ -138,7 +140,7 @@ fn pod_template(cluster: &KeyValueCluster, defaults: &Defaults, template: &PodTe
     }
 }
 
-/// What is the same in the pods of nodes and of guests.
+/// Returns the pod settings that nodes and guests share.
 pub(super) fn pod_spec(defaults: &Defaults, template: &PodTemplate) -> PodSpec {
     PodSpec {
         tolerations: (!template.tolerations.is_empty()).then(|| template.tolerations.clone()),
@@ -157,14 +159,14 @@ pub(super) fn pod_spec(defaults: &Defaults, template: &PodTemplate) -> PodSpec {
     }
 }
 
-/// As the restricted standard of Kubernetes wants it, but for what the spec says.
+/// Returns a security context that meets the restricted Pod Security Standard, with the spec's overrides.
 fn pod_security_context(defaults: &Defaults, template: &PodTemplate) -> PodSecurityContext {
     let mut security_context = PodSecurityContext {
         run_as_non_root: Some(true),
         run_as_user: defaults.user,
         run_as_group: defaults.user,
         fs_group: defaults.user,
-        // A volume with many files would otherwise be walked at every start.
+        // Otherwise the kubelet would change the ownership of every file on the volume at each start.
         fs_group_change_policy: Some("OnRootMismatch".to_owned()),
         seccomp_profile: Some(runtime_default()),
         ..PodSecurityContext::default()
@@ -173,9 +175,9 @@ fn pod_security_context(defaults: &Defaults, template: &PodTemplate) -> PodSecur
     security_context
 }
 
-/// What is the same in the containers of nodes and of guests: the program.
+/// Returns the container settings that nodes and guests share, including the image and the command.
 pub(super) fn program(cluster: &KeyValueCluster, defaults: &Defaults, template: &PodTemplate) -> Container {
-    // As for the pod.
+    // The restricted Pod Security Standard, with the spec's overrides.
     let mut security_context = SecurityContext {
         allow_privilege_escalation: Some(false),
         read_only_root_filesystem: Some(true),
@@ -191,13 +193,13 @@ pub(super) fn program(cluster: &KeyValueCluster, defaults: &Defaults, template: 
         image_pull_policy: cluster.spec.image_pull_policy.map(|policy| format!("{policy:?}")),
         command: Some(vec!["annulus-node".to_owned()]),
         security_context: Some(security_context),
-        // Why it ended is shown by Kubernetes and by the operator.
+        // Lets Kubernetes and the operator show why the container exited.
         termination_message_policy: Some("FallbackToLogsOnError".to_owned()),
         ..Container::default()
     }
 }
 
-/// How long a pod may take to stop, in seconds.
+/// Returns the termination grace period, in seconds.
 fn grace_period(template: &PodTemplate) -> i64 {
     template.termination_grace_period_seconds.unwrap_or(30)
 }
@@ -213,8 +215,8 @@ fn volumes(cluster: &KeyValueCluster) -> Vec<Volume> {
         ..Volume::default()
     };
     let credentials = credentials_volume(peers_secret_name(&cluster.name_any()));
-    // Not optional: a node that started without its users would let everyone in. Of the cluster's own user it is given the
-    // password's hash alone.
+    // This volume is required, because a node that started without its users would accept all clients. From the default user's
+    // Secret, only the entry with the password hash is mounted.
     let (secret_name, key) = super::users(cluster);
     let users = Volume {
         name: "users".to_owned(),
@@ -225,7 +227,7 @@ fn volumes(cluster: &KeyValueCluster) -> Vec<Volume> {
         }),
         ..Volume::default()
     };
-    // Optional: until it is there, clients are shown the cluster's own.
+    // This volume is optional: until the Secret exists, nodes present the cluster's own certificate.
     let certificate = client_certificate_secret(cluster).map(|secret_name| Volume {
         name: "client-tls".to_owned(),
         secret: Some(SecretVolumeSource {
@@ -239,7 +241,7 @@ fn volumes(cluster: &KeyValueCluster) -> Vec<Volume> {
     [ring, credentials, users].into_iter().chain(certificate).collect()
 }
 
-/// Credentials among members, as files for the group of the program alone: sidecars do not mount them.
+/// Returns the volume with the credentials for mutual TLS. Its files are not world-readable, and sidecars do not mount it.
 pub(super) fn credentials_volume(secret_name: String) -> Volume {
     Volume {
         name: "tls".to_owned(),
@@ -252,12 +254,13 @@ pub(super) fn credentials_volume(secret_name: String) -> Volume {
     }
 }
 
-/// A key of a Secret as the file of the same name.
+/// Maps a key of a Secret to a file with the same name.
 fn same_name(key: &str) -> KeyToPath {
     KeyToPath { key: key.to_owned(), path: key.to_owned(), ..KeyToPath::default() }
 }
 
-/// Spread over hosts, and over zones if there are any; preferred, so that a small cluster still starts.
+/// Returns the topology spread constraints. The defaults spread pods across hosts, and across zones if configured. They are soft,
+/// so that the pods can still be scheduled on few hosts.
 fn spread(cluster: &KeyValueCluster, template: &PodTemplate) -> Vec<TopologySpreadConstraint> {
     if let Some(constraints) = &template.topology_spread_constraints {
         return constraints.clone();
@@ -283,7 +286,7 @@ fn runtime_default() -> SeccompProfile {
 fn node(cluster: &KeyValueCluster, defaults: &Defaults, template: &PodTemplate) -> Container {
     let mut env = vec![from_field("POD_NAME", "metadata.name")];
     env.extend(template.env.iter().cloned());
-    // A variable and no flag, which older images would not know.
+    // An environment variable instead of a flag, because older images would reject an unknown flag.
     env.push(EnvVar {
         name: "ANNULUS_STOP_DELAY_SECONDS".to_owned(),
         value: Some((grace_period(template) / 4).min(STOP_DELAY_SECONDS_MAX).to_string()),
@@ -304,17 +307,17 @@ fn node(cluster: &KeyValueCluster, defaults: &Defaults, template: &PodTemplate) 
         env: Some(env),
         ports: Some([("resp", 6379), ("grpc", 7379), ("peer", 7400), ("http", 9090)].map(container_port).to_vec()),
         resources: Some(cluster.spec.resources.clone().unwrap_or_else(requests_of_default)),
-        // After a crash, a node reads all that it holds before it answers, which may take hours.
+        // After a crash, a node scans all its data before it responds, which may take hours.
         startup_probe: Some(probe("/healthz", 3, 1, 7 * 24 * 3600)),
         readiness_probe: Some(probe("/readyz", 5, 3, 3)),
-        // Generous, for a node that is busy recovering must not be killed for it.
+        // The thresholds are generous, so that a node is not killed while it is busy recovering.
         liveness_probe: Some(probe("/healthz", 10, 10, 12)),
         volume_mounts: Some(mounts),
         ..program(cluster, defaults, template)
     }
 }
 
-/// A variable that holds what a field of the pod says.
+/// Returns an environment variable that takes its value from a field of the pod.
 pub(super) fn from_field(name: &str, path: &str) -> EnvVar {
     let field = ObjectFieldSelector { api_version: Some("v1".to_owned()), field_path: path.to_owned() };
     let value_from = Some(EnvVarSource { field_ref: Some(field), ..EnvVarSource::default() });
@@ -339,8 +342,8 @@ pub(super) fn mount(name: &str, path: &str, read_only: bool) -> VolumeMount {
     }
 }
 
-/// What a node asks for when nothing is said. Without any request it would get processor time only where no other pod of its
-/// host wants some, and would be the first to be killed when memory runs out there.
+/// Returns the default resource requests of a node. Without requests, it would get CPU time only when the host's other pods are
+/// idle, and would be killed first under memory pressure.
 pub(super) fn requests_of_default() -> ResourceRequirements {
     let requests = [("cpu", "100m"), ("memory", "256Mi")];
     let requests = requests.map(|(what, much)| (what.to_owned(), Quantity(much.to_owned())));

@@ -1,4 +1,4 @@
-//! Secrets by which applications connect: that of the user which a cluster has from its start, and one for each `KeyValueUser`.
+//! The Secrets with connection details for applications: one for the cluster's default user, and one for each `KeyValueUser`.
 
 use super::credentials::CLIENTS_KEY;
 use super::{client_tls, hex, metadata, services};
@@ -11,15 +11,15 @@ use kube::{Resource, ResourceExt};
 use sha2::{Digest, Sha256};
 use std::collections::BTreeMap;
 
-/// The user that Redis clients mean when they send a password alone.
+/// The user that Redis clients log in as when they send only a password.
 const USER: &str = "default";
-/// Key with the user as a line of a Redis ACL file: all that nodes are given. It holds the password's hash. Nodes take the line before it
-/// for a wish that the password from before works for some minutes more.
+/// The Secret's entry with the user as a Redis ACL file. It is the only entry that nodes mount, and contains only the password's
+/// hash. Its `# overlap` line makes nodes accept the previous password for a few more minutes.
 const ACL_KEY: &str = "acl";
-/// The annotation of the Secret that says since when it has another password than the Secret before it, which somebody has deleted.
+/// The annotation that records when a deleted Secret was recreated with a new password.
 pub const PASSWORD_SINCE: &str = "annulus.dev/password-since";
 
-/// The Secret that nodes read their users from, and the key in it.
+/// Returns the name of the Secret from which nodes read their users, and the key in it.
 #[must_use]
 pub fn users(cluster: &KeyValueCluster) -> (String, String) {
     let auth = cluster.spec.auth.clone().unwrap_or_default();
@@ -29,15 +29,15 @@ pub fn users(cluster: &KeyValueCluster) -> (String, String) {
     }
 }
 
-/// Name of the Secret that the operator makes, unless users are declared.
+/// Returns the name of the default user's Secret, or `None` if the spec declares its own users.
 #[must_use]
 pub fn user_secret_name(cluster: &KeyValueCluster) -> Option<String> {
     let declared = cluster.spec.auth.as_ref().is_some_and(|auth| auth.secret_name.is_some());
     (!declared).then(|| users(cluster).0)
 }
 
-/// Owners of the Secret: the cluster, and its volumes. Kubernetes removes it when the last of them is gone, so the password is kept
-/// as long as there is data that applications may come back to.
+/// Returns the owners of the default user's Secret: the cluster and its PVCs. Kubernetes deletes the Secret with its last owner,
+/// so the password is retained as long as any data is.
 #[must_use]
 pub fn user_owners(cluster: &KeyValueCluster, volumes: &[Volume]) -> Vec<OwnerReference> {
     let owner = |volume: &Volume| OwnerReference {
@@ -51,7 +51,7 @@ pub fn user_owners(cluster: &KeyValueCluster, volumes: &[Volume]) -> Vec<OwnerRe
     cluster.controller_owner_ref(&()).into_iter().chain(kept).collect()
 }
 
-/// The Secret. `password` needs no escaping in a URL.
+/// Builds the default user's Secret. `password` must not need escaping in a URL.
 #[must_use]
 pub fn user_secret(cluster: &KeyValueCluster, password: &str) -> Secret {
     let mut data = connection(cluster, USER, password);
@@ -60,20 +60,22 @@ pub fn user_secret(cluster: &KeyValueCluster, password: &str) -> Secret {
     Secret { metadata: metadata(cluster, users(cluster).0), string_data: Some(data), ..Secret::default() }
 }
 
-/// Name by which a `KeyValueUser` logs in. Names of namespaces have no dots, so no two users share one, and none is `default` or a
-/// `ServiceAccount`.
+/// Returns the login name of a `KeyValueUser`: `NAMESPACE.NAME`. It is unique because namespaces cannot contain dots, and it
+/// cannot collide with `default` or a `ServiceAccount`.
 #[must_use]
 pub fn login(user: &KeyValueUser) -> String {
     format!("{}.{}", user.namespace().unwrap_or_default(), user.name_any())
 }
 
-/// Name of the Secret of a `KeyValueUser`: not that of the user alone, after which applications name Secrets of their own.
+/// Returns the name of a `KeyValueUser`'s Secret. It has a suffix, because applications often have their own Secret with the
+/// plain name.
 #[must_use]
 pub fn key_value_user_secret_name(user: &KeyValueUser) -> String {
     format!("{}-kvuser", user.name_any())
 }
 
-/// The Secret of a `KeyValueUser`, which a sidecar can mount as it is. `authorities`: certificates by which clients know the nodes.
+/// Builds the Secret of a `KeyValueUser`, which a sidecar can mount directly. `authorities` are the CA certificates that clients
+/// use to verify nodes.
 #[must_use]
 pub fn key_value_user_secret(
     cluster: &KeyValueCluster,
@@ -96,13 +98,13 @@ pub fn key_value_user_secret(
     }
 }
 
-/// By this nodes know a password, and say which file they use.
+/// Returns the SHA-256 hash in hexadecimal. Nodes use it for passwords, and to report which users file they have loaded.
 #[must_use]
 pub fn sha256(text: &str) -> String {
     hex(&Sha256::digest(text))
 }
 
-/// Where a cluster is, and how a user logs in.
+/// Returns the Secret entries with the cluster's address and a user's credentials.
 fn connection(cluster: &KeyValueCluster, user: &str, password: &str) -> BTreeMap<String, String> {
     let host = format!("{}.{}.svc", cluster.name_any(), cluster.namespace().unwrap_or_default());
     let port = services::RESP_PORT;

@@ -1,4 +1,4 @@
-//! Backups and restores in one round of the control loop.
+//! The part of a reconciliation that handles backups and restores.
 
 use super::Operator;
 use crate::apply::{ActionExecutor, ApplyError};
@@ -10,21 +10,21 @@ use crate::{build, credentials, events};
 use k8s_openapi::jiff::Timestamp;
 use std::time::{Duration, Instant};
 
-/// After so many beats it is asked again how far a Job is.
+/// Interval at which a running Job's progress is polled, in beats.
 const BEATS_OF_PROGRESS: u32 = 3;
 
-/// What came of it.
+/// The result of reconciling the Jobs.
 #[derive(Debug, Default)]
 pub(super) struct JobRound {
-    /// For the status.
+    /// The Jobs' part of the status.
     pub report: JobReport,
-    /// What is wrong with what the spec says of backups.
+    /// The validation error of the backup or restore settings, if any.
     pub invalid: Option<Invalid>,
-    /// What could not be read or written. The next round tries again.
+    /// A failed read or write, which the next reconciliation retries.
     pub failed: Option<ApplyError>,
 }
 
-/// Looks after the Jobs that back a cluster up and restore it. `acts`: whether anything may be changed.
+/// Reconciles a cluster's backup and restore Jobs. Changes nothing unless `acts` is true.
 pub(super) async fn look_after(operator: &Operator, executor: &ActionExecutor<'_>, acts: bool) -> JobRound {
     let cluster = executor.cluster;
     let before = JobReport::before(cluster);
@@ -33,7 +33,7 @@ pub(super) async fn look_after(operator: &Operator, executor: &ActionExecutor<'_
     }
     let invalid = check_backups(cluster).err();
     let mut round = JobRound { report: before, invalid, failed: None };
-    // Of a spec that is wrong nothing is made, and what there is stays.
+    // If the settings are invalid, create nothing and leave existing Jobs unchanged.
     if let Err(error) = try_round(operator, executor, acts && round.invalid.is_none(), &mut round).await {
         round.failed = Some(error);
     }
@@ -43,11 +43,11 @@ pub(super) async fn look_after(operator: &Operator, executor: &ActionExecutor<'_
     round
 }
 
-/// How long the next round may wait at most.
+/// Returns the maximum requeue delay that the Jobs allow.
 pub(super) fn pause(operator: &Operator, cluster: &KeyValueCluster, report: &JobReport) -> Duration {
     let restored = report.restore.as_ref().is_some_and(|restore| restore.job.phase == JobPhase::Succeeded);
     match report.is_busy() {
-        // The Service opens then.
+        // The next reconciliation opens the Service to clients.
         _ if restored && build::clients_wait(cluster) => operator.beat,
         true if !build::follows(cluster) => operator.beat * BEATS_OF_PROGRESS,
         _ => operator.resync,

@@ -1,4 +1,4 @@
-//! The loop that looks after all [users](crate::users), beside the rounds of clusters.
+//! The loop that reconciles all [users](crate::users), independently of the cluster controller.
 
 use super::Operator;
 use crate::api_server::explain;
@@ -15,14 +15,14 @@ use kube::runtime::{WatchStreamExt, watcher};
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 
-/// Clusters whose users are looked after at once.
+/// Maximum number of clusters whose users are reconciled concurrently.
 const CLUSTERS_AT_ONCE_MAX: usize = 16;
-/// Changes that are taken together.
+/// Maximum number of watch events that are handled as one batch.
 const CHANGES_AT_ONCE_MAX: usize = 1000;
-/// After so many beats it is asked again whether nodes use what they were told.
+/// Interval between checks of whether nodes have loaded a new users file, in beats.
 const BEATS_OF_NODES: u32 = 10;
 
-/// Looks after all users until `stop` is done.
+/// Reconciles all users until `stop` completes.
 pub(super) async fn run(operator: &Operator, stop: impl Future<Output = ()>) {
     let watch = |scope| watcher(operator.api::<KeyValueUser>(scope), watcher::Config::default());
     let changes =
@@ -35,13 +35,13 @@ pub(super) async fn run(operator: &Operator, stop: impl Future<Output = ()>) {
         tokio::select! {
             () = &mut stop => return,
             () = tokio::time::sleep(pause) => {}
-            // More may follow at once. The statuses that were just written are among them, too.
+            // Debounce, because more changes may follow. The operator's own status updates also arrive here.
             _ = changes.next() => tokio::time::sleep(operator.beat).await,
         }
     }
 }
 
-/// Looks at every user once. Returns whether something is to be looked at again soon.
+/// Reconciles every user once. Returns whether another pass is needed soon.
 pub async fn look_after_users(operator: &Operator) -> bool {
     let (mut users, mut clusters, mut unread) = (Vec::new(), Vec::new(), BTreeSet::new());
     for scope in operator.scopes() {
@@ -63,7 +63,7 @@ pub async fn look_after_users(operator: &Operator) -> bool {
             }
         }
     }
-    // Where there is no room for all, those that came first have it.
+    // If the quota cannot fit all users, older ones take precedence.
     users.sort_by_key(ResourceExt::creation_timestamp);
     let mut by_cluster: BTreeMap<(String, String), Vec<KeyValueUser>> = BTreeMap::new();
     for user in users {
@@ -103,7 +103,7 @@ pub async fn look_after_users(operator: &Operator) -> bool {
     waits
 }
 
-/// Writes the status of a user, if it is another than before, and tells of what only a person can mend.
+/// Writes a user's status if it has changed, and publishes a warning for a problem that needs manual action.
 async fn report(operator: &Operator, user: &KeyValueUser, why: Option<&NotReady>) {
     let now = status(user, why, Timestamp::now());
     if user.status.as_ref() == Some(&now) {

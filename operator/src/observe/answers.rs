@@ -1,4 +1,4 @@
-//! What the nodes say, asked in parallel.
+//! Queries the status of all nodes concurrently.
 
 use crate::nodes::GrpcNodes;
 use annulus_planner::{Observation, Pod, StoredRing};
@@ -6,7 +6,7 @@ use dynamo::ring;
 use futures::future::join_all;
 use std::net::IpAddr;
 
-/// Asks one node for its status.
+/// Queries the status of one node.
 pub async fn ask(nodes: &GrpcNodes, ip: IpAddr) -> Observation {
     match nodes.status(ip).await {
         Ok(status) => Observation::read(status),
@@ -14,7 +14,7 @@ pub async fn ask(nodes: &GrpcNodes, ip: IpAddr) -> Observation {
     }
 }
 
-/// Asks every pod that has an address, and fetches rings from those that may hold a newer one than is stored.
+/// Queries every pod that has an IP address, and fetches the ring from nodes that may have a newer one than the `ConfigMap`.
 pub(super) async fn ask_all(nodes: &GrpcNodes, pods: &mut [Pod], stored: &StoredRing, known_epoch: u64) {
     let certain = match stored {
         StoredRing::Held { ring, .. } if ring.epoch >= known_epoch => ring.epoch,
@@ -23,7 +23,7 @@ pub(super) async fn ask_all(nodes: &GrpcNodes, pods: &mut [Pod], stored: &Stored
     join_all(pods.iter_mut().filter_map(|pod| Some((pod.ip?, pod))).map(|(ip, pod)| async move {
         let said = ask(nodes, ip).await;
         if matches!(said, Observation::NoAnswer(_)) && !pod.running {
-            // What Kubernetes says is the reason.
+            // Keep the reason from the pod's status, which explains more than the connection error.
             return;
         }
         pod.node = said;
@@ -39,7 +39,8 @@ pub(super) async fn ask_all(nodes: &GrpcNodes, pods: &mut [Pod], stored: &Stored
             Ok(ring) => ring,
             Err(error) => {
                 tracing::warn!(pod = pod.name, %error, "cannot read the ring of a node");
-                // Without it, nothing is known of the volume of a node that serves nobody.
+                // For a node that is not serving, only the ring identifies the data on its volume. Without it, treat the node as
+                // unresponsive.
                 if pod.standby().is_some() {
                     pod.node = Observation::NoAnswer(error.to_string());
                 }
@@ -50,7 +51,7 @@ pub(super) async fn ask_all(nodes: &GrpcNodes, pods: &mut [Pod], stored: &Stored
         match &mut pod.node {
             Observation::Answer(answer) if nodes.trusts(&ring) => answer.held = held,
             Observation::Answer(answer) => answer.unverified = true,
-            // The keys of an earlier cluster have gone with it.
+            // This ring cannot be verified, because the earlier cluster's keys were deleted with that cluster.
             Observation::Standby(standby) => standby.held = held,
             Observation::NoAnswer(_) => {}
         }

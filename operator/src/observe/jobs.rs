@@ -1,4 +1,4 @@
-//! Jobs that back a cluster up or restore it, and how far their pods say they are.
+//! Observes backup and restore Jobs, and the progress that their pods report.
 
 mod state;
 
@@ -21,34 +21,34 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 use tokio::net::TcpStream;
 
-/// Longest text that a pod tells of its progress, in bytes.
+/// Maximum size of a pod's progress report, in bytes.
 const PROGRESS_BYTES_MAX: usize = 16 << 10;
-/// The label by which Kubernetes tells to which Job a pod belongs.
+/// The pod label with the name of its Job.
 const JOB_NAME: &str = "batch.kubernetes.io/job-name";
-/// The same by UID.
+/// The pod label with the UID of its Job.
 const JOB_UID: &str = "batch.kubernetes.io/controller-uid";
 
-/// A Job as it is.
+/// The observed state of a Job.
 #[derive(Clone, Debug, Default)]
 pub struct SeenJob {
-    /// Its name.
+    /// Name of the Job.
     pub name: String,
-    /// Its UID.
+    /// UID of the Job.
     pub uid: String,
-    /// `backup`, `restore` or `backups`.
+    /// The task: `backup`, `restore` or `backups`.
     pub task: String,
-    /// Whether the spec asks for it once, and not its schedule or a request.
+    /// Whether this is a one-off Job from the spec, as opposed to a scheduled backup or a request.
     pub once: bool,
-    /// How far it is.
+    /// Progress of the Job.
     pub status: JobStatus,
-    /// Whether its program is told that data of the cluster is lost.
+    /// Whether the Job marks its backup as taken after data loss.
     pub knows_loss: bool,
-    /// Whether the host of its pod is lost: then it never ends by itself, and no other backup is made.
+    /// Whether the host of its pod is lost. The Job then never finishes, and blocks later backups.
     pub is_lost: bool,
 }
 
 impl SeenJob {
-    /// One that was made just now.
+    /// Returns the state of a Job that was just created.
     #[must_use]
     pub fn made(name: String) -> Self {
         let status =
@@ -57,23 +57,23 @@ impl SeenJob {
     }
 }
 
-/// Everything that backs a cluster up or restores it.
+/// The observed backup and restore objects of a cluster.
 #[derive(Clone, Debug, Default)]
 pub struct SeenJobs {
     /// The Jobs.
     pub jobs: Vec<SeenJob>,
-    /// Names of the Jobs, also of deleted ones, that have a pod which may still write into the cluster.
+    /// Names of the Jobs, including deleted ones, with a pod that may still write to the cluster.
     pub restoring: Vec<String>,
-    /// Whether there is a `CronJob`, and what it was built from.
+    /// `Some` if the `CronJob` exists, with its fingerprint if it has one.
     pub cron_job: Option<Option<String>>,
-    /// Jobs that an earlier cluster of the same name has left, by name and UID.
+    /// Jobs that an earlier cluster with the same name left behind, by name and UID.
     pub left: Vec<(String, String)>,
 }
 
-/// Reads the Jobs of a cluster, and asks those that run. `timeout`: for each of them.
+/// Reads a cluster's Jobs, and queries the progress of each running pod with `timeout`.
 ///
 /// # Errors
-/// [`ObserveError`] when the API server did not answer. That a pod does not answer is none.
+/// Fails with [`ObserveError`] if an API server request fails. An unresponsive pod is not an error.
 pub async fn jobs(
     client: &Client,
     cluster: &KeyValueCluster,
@@ -122,7 +122,7 @@ pub async fn jobs(
         .filter(|pod| pod.labels().get(TASK).is_some_and(|task| task == "restore") && !state::has_ended(pod));
     let restoring = restoring.filter_map(|pod| {
         let (name, uid) = (pod.labels().get(JOB_NAME)?, pod.labels().get(JOB_UID));
-        // One that was deleted may have left it, and another one of the same name be there: no name is like this.
+        // The pod's Job may have been deleted and recreated. The suffix keeps the name distinct from that of any existing Job.
         let is_there = jobs.iter().any(|job| job.metadata.uid.as_ref() == uid);
         Some(if is_there { name.clone() } else { format!("{name} (deleted)") })
     });
@@ -133,24 +133,24 @@ pub async fn jobs(
 }
 
 fn newest_pod<'a>(job: &Job, pods: &'a [Pod]) -> Option<&'a Pod> {
-    // Another one of the same name may have been deleted, and its pod be there.
+    // Match by UID, because a deleted Job with the same name may have left a pod behind.
     let own = pods.iter().filter(|pod| pod.labels().get(JOB_UID) == job.metadata.uid.as_ref());
     own.max_by_key(|pod| pod.metadata.creation_timestamp.as_ref().map(|time| time.0))
 }
 
-/// Address of a pod that runs.
+/// Returns the IP address of a pod, if it is running.
 fn address(pod: &Pod) -> Option<IpAddr> {
     let status = pod.status.as_ref().filter(|status| status.phase.as_deref() == Some("Running"))?;
     status.pod_ip.as_ref()?.parse().ok()
 }
 
-/// What a pod says of its progress.
+/// Fetches a pod's progress report.
 async fn progress(ip: IpAddr) -> Option<JobStatus> {
     let stream = TcpStream::connect(SocketAddr::new(ip, PROGRESS_PORT)).await.ok()?;
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.ok()?;
     let request = http::Request::get("/progress").header(http::header::HOST, ip.to_string());
     let request = request.body(Empty::<Bytes>::new()).ok()?;
-    // It ends with the sender.
+    // The task exits when `sender` is dropped.
     tokio::spawn(connection);
     let response = sender.send_request(request).await.ok()?;
     let body = Limited::new(response.into_body(), PROGRESS_BYTES_MAX).collect().await.ok()?;

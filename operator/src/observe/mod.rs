@@ -1,5 +1,5 @@
-//! Observes a cluster: its objects, its pods, and what every node says of itself. All that anything is decided from is read
-//! live.
+//! Observes a cluster: its objects, its pods, and the status of each node. Decisions are based on live reads, not on watch
+//! caches.
 
 mod answers;
 mod jobs;
@@ -34,57 +34,57 @@ use kube::{Api, Client, ResourceExt};
 use std::collections::BTreeMap;
 use uuid::Uuid;
 
-/// A read that failed; nothing was changed, and nothing follows from it.
+/// A read failed. Nothing was changed, and the failure implies nothing about the cluster's state.
 #[derive(Debug, thiserror::Error)]
 #[error("reading {what} failed: {}", explain(source))]
 pub struct ObserveError {
-    /// What was read.
+    /// The objects that were being read.
     pub what: &'static str,
-    /// Why it failed.
+    /// The underlying error.
     #[source]
     pub source: kube::Error,
 }
 
 impl ObserveError {
-    /// Whether the operator may not read this.
+    /// Returns whether the operator lacks permission for the read.
     #[must_use]
     pub fn is_forbidden(&self) -> bool {
         matches!(&self.source, kube::Error::Api(status) if status.code == 403)
     }
 }
 
-/// What was observed, for the planner and for what follows it.
+/// The observed state of a cluster, for the planner and the later steps of a reconciliation.
 #[derive(Debug)]
 pub struct Seen {
-    /// For the planner.
+    /// The planner's input.
     pub observed: Observed,
-    /// The `StatefulSet` as it is.
+    /// The existing `StatefulSet`.
     pub stateful_set: Option<StatefulSet>,
-    /// The volume claims as they are.
+    /// The existing PVCs.
     pub claims: Vec<PersistentVolumeClaim>,
-    /// What is the matter with nodes that may well answer, for people.
+    /// Problems of nodes that may still be responding, to report in the status.
     pub troubles: Vec<Reason>,
     /// Size of the largest volume.
     pub volume_size: Option<Quantity>,
-    /// Whether it could be found out which volumes are out of reach for good.
+    /// Whether the check for permanently unreachable volumes succeeded.
     pub volumes_checked: bool,
-    /// The volume that each node runs on which answers, by its incarnation.
+    /// The `PersistentVolume` of each responding node, by incarnation.
     pub volumes_in_use: BTreeMap<Uuid, String>,
-    /// Volumes that an earlier cluster of this name has left.
+    /// Volumes that an earlier cluster with this name left behind.
     pub left: LeftVolumes,
-    /// Whether nodes are going over to a new certificate authority.
+    /// Whether a CA rotation is in progress.
     pub authority_is_new: bool,
-    /// What may be taken as it is by the next rounds.
+    /// The observations that later reconciliations may reuse.
     pub stable: StableObjects,
-    /// Objects in which somebody has changed what the operator had written, and who.
+    /// Objects in which the operator's fields were edited, each with the editor's field manager.
     pub edited: Vec<(String, String)>,
-    /// Whether the cluster's user stays as long as its volumes do.
+    /// Whether the default user's Secret has the right owners, so that it lasts as long as the volumes.
     user_kept: bool,
 }
 
 impl Seen {
-    /// Size in the claim template of the `StatefulSet`, which cannot be changed; or the one that it is to have, if that is another than
-    /// the spec says: volumes are made larger later.
+    /// Returns the size in the `StatefulSet`'s claim template, which is immutable. If there is no `StatefulSet` yet, returns a
+    /// size only if the template must request less than the spec, to match reserved volumes. Those are expanded later.
     #[must_use]
     pub fn claim_size(&self) -> Option<Quantity> {
         let Some(stateful_set) = &self.stateful_set else { return self.left.reserved_size.clone() };
@@ -93,8 +93,8 @@ impl Seen {
         requests.get("storage").cloned()
     }
 
-    /// Compares what is with what would be built, but for what the API server refuses. A policy that is no longer wanted
-    /// differs as well.
+    /// Compares the observed objects with the desired ones, ignoring those that the API server rejects. A `NetworkPolicy` that is
+    /// no longer desired also counts as a difference.
     pub fn compare(&mut self, built: &Built, refusals: &Refusals) {
         let (mut wanted, mut found) = (built.fingerprints(), self.stable.fingerprints());
         let fingerprint =
@@ -111,10 +111,10 @@ impl Seen {
     }
 }
 
-/// Reads everything that the planner decides from, but for the stable objects if they were read `earlier`.
+/// Reads all inputs of the planner. Stable objects are taken from `earlier`, if it is given.
 ///
 /// # Errors
-/// [`ObserveError`] when the API server did not answer. A node that does not answer is no error but an observation.
+/// Fails with [`ObserveError`] if an API server request fails. An unresponsive node is an observation, not an error.
 pub async fn observe(
     client: &Client,
     nodes: &GrpcNodes,
@@ -188,7 +188,7 @@ pub async fn observe(
 
 type FoundObjects = (Option<StatefulSet>, Option<ConfigMap>, Vec<Pod>, Vec<PersistentVolumeClaim>);
 
-/// The `StatefulSet`, the ring's `ConfigMap`, pods and volume claims of a cluster.
+/// Reads a cluster's `StatefulSet`, ring `ConfigMap`, pods and PVCs.
 async fn read(client: &Client, cluster: &KeyValueCluster) -> Result<FoundObjects, ObserveError> {
     let (name, namespace) = (cluster.name_any(), cluster.namespace().unwrap_or_default());
     let of_cluster = ListParams::default().labels(&build::selector_text(&name));
@@ -206,7 +206,7 @@ async fn read(client: &Client, cluster: &KeyValueCluster) -> Result<FoundObjects
     Ok((stateful_set, config_map, pods.items, claims.items))
 }
 
-/// The `StatefulSet`, and why Kubernetes makes no more of its pods, if there are only so many.
+/// Converts the `StatefulSet` for the planner. If pods are missing, adds the reason why Kubernetes refuses to create them.
 async fn workload(client: &Client, found: &StatefulSet, pods: usize, now: Timestamp) -> Workload {
     let mut workload = objects::workload(found, now);
     if pods < workload.replicas as usize {
@@ -218,7 +218,7 @@ async fn workload(client: &Client, found: &StatefulSet, pods: usize, now: Timest
     workload
 }
 
-/// Volumes by ascending ordinal, and whether it could be found out which of them are out of reach for good.
+/// Returns the volumes in ordinal order, and whether the check for permanently unreachable volumes succeeded.
 async fn volumes(
     client: &Client,
     cluster: &str,
@@ -232,7 +232,7 @@ async fn volumes(
             volumes.iter_mut().for_each(|volume| volume.stranded = stranded.remove(&volume.name));
             (volumes, true)
         }
-        // Nothing is given up then; everything else goes on.
+        // Continue the reconciliation, without abandoning any volume.
         Err(error) => {
             tracing::warn!(%error, "cannot check whether volumes are lost");
             (volumes, false)
@@ -240,40 +240,40 @@ async fn volumes(
     }
 }
 
-/// Whether the cluster is being made, and nobody knows of a ring that it had.
+/// Returns whether the cluster is being created, with no evidence of an earlier ring.
 fn begins(stored: &StoredRing, known_epoch: u64, has_workload: bool, pods: &[annulus_planner::Pod]) -> bool {
     let is_empty = |pod: &annulus_planner::Pod| pod.answer().is_some_and(|answer| answer.status.epoch == 0);
     match stored {
         _ if known_epoch > 0 => false,
         StoredRing::Missing => !has_workload || pods.iter().all(is_empty),
-        // An operator has died before it wrote the status.
+        // The operator crashed between creating the first ring and writing the status.
         StoredRing::Held { ring, .. } => ring.epoch == 1,
         StoredRing::Damaged { .. } => false,
     }
 }
 
-/// What is lost, as the resource's own status says, unless a person has confirmed it.
+/// Returns the data loss that the status reports, unless an administrator has confirmed it.
 fn loss(cluster: &KeyValueCluster) -> Option<Loss> {
     let LostData { partitions, nodes, incarnations, .. } = cluster.lost_data()?.clone();
     let incarnations = incarnations.iter().filter_map(|text| Uuid::parse_str(text).ok()).collect();
     Some(Loss { partitions: usize::try_from(partitions).unwrap_or(0), members: nodes, incarnations })
 }
 
-/// The last backup, from before a loss if there is one.
+/// Returns the last backup or, after data loss, the last one from before the loss.
 fn last_backup(cluster: &KeyValueCluster) -> Option<LastBackup> {
     let JobStatus { name, finished_at, keys, .. } = cluster.last_backup()?;
     let at = finished_at.map(|at| at.0.to_string()).unwrap_or_default();
     Some(LastBackup { name: name?, at, keys: keys.unwrap_or(0) })
 }
 
-/// Epoch in the resource's own status.
+/// Returns the epoch in the resource's status.
 fn known_epoch(cluster: &KeyValueCluster) -> u64 {
     let ring = cluster.status.as_ref().and_then(|status| status.ring.as_ref());
     ring.and_then(|ring| u64::try_from(ring.epoch).ok()).unwrap_or(0)
 }
 
-/// The ring in its `ConfigMap`, if the operator has signed it. Otherwise whoever may write ConfigMaps could have it sign any
-/// ring.
+/// Returns the ring in the `ConfigMap`, but only if the operator signed it. Otherwise anyone who can write ConfigMaps could make
+/// the operator sign an arbitrary ring.
 fn stored(nodes: &GrpcNodes, cluster: &KeyValueCluster, config_map: Option<&ConfigMap>) -> StoredRing {
     let Some(config_map) = config_map else {
         return StoredRing::Missing;

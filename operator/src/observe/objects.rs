@@ -1,4 +1,4 @@
-//! Kubernetes objects as the planner sees them.
+//! Converts Kubernetes objects to the planner's types.
 
 use super::stable::StableObjects;
 use crate::build::{CLUSTER_UID, PEER_PORT, PROVEN, REPLICAS, RESP_PORT, RETRIED, node_address};
@@ -13,20 +13,20 @@ use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 use uuid::Uuid;
 
-/// Most of what is told of a container's last words, in bytes.
+/// Maximum length of the excerpt from a container's termination message, in bytes.
 const LAST_WORDS_BYTES_MAX: usize = 300;
-/// A pod that ends so much later than it should is on a host that is away.
+/// If a pod still exists this long after its deletion deadline, its host is considered down.
 const OVERDUE_SECONDS: u64 = 30;
-/// A node that was stopped cleanly, and whose image has to be pulled, is up again sooner than this.
+/// Time within which a cleanly stopped node is expected to be up again, including an image pull.
 const STARTING_SECONDS_MAX: u64 = 120;
-/// For so long it is told that a node was killed for memory.
+/// How long an OOM kill of a node is reported.
 const KILL_TOLD_SECONDS: i64 = 600;
 
 pub(super) fn workload(stateful_set: &StatefulSet, now: Timestamp) -> Workload {
     let annotations = stateful_set.annotations();
     let replicas = stateful_set.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(1);
     let status = stateful_set.status.as_ref();
-    // Until the controller has seen this generation, the revision it reports may be that of an older template.
+    // Until the controller has observed this generation, its reported revision may be that of an older template.
     let seen = status.and_then(|status| status.observed_generation) == stateful_set.metadata.generation;
     let revision = status.and_then(|status| status.update_revision.clone()).filter(|_| seen);
     let proven = annotations.get(PROVEN).map(String::as_str).unwrap_or_default();
@@ -44,7 +44,7 @@ pub(super) fn workload(stateful_set: &StatefulSet, now: Timestamp) -> Workload {
     }
 }
 
-/// A `StatefulSet` that an earlier cluster has left, and which of these claims would go with it.
+/// Describes a `StatefulSet` that an earlier cluster left behind, and the PVCs that would be deleted with it.
 pub(super) fn left_workload(stateful_set: &StatefulSet, claims: &[PersistentVolumeClaim]) -> LeftWorkload {
     let uid = stateful_set.uid().unwrap_or_default();
     let policy = stateful_set
@@ -67,7 +67,7 @@ pub(super) fn pod(cluster: &str, pod: &v1::Pod, stable: &StableObjects, now: Tim
     let conditions = status.conditions.as_deref().unwrap_or_default();
     let is_true = |kind| conditions.iter().any(|condition| condition.type_ == kind && condition.status == "True");
     let ready = is_true("Ready");
-    // So Kubernetes marks the pods of a host that it has not heard of for a while: their containers were ready last.
+    // When a host stops reporting, Kubernetes clears `Ready` on its pods, but `ContainersReady` keeps its last value.
     let is_cut_off = !ready && is_true("ContainersReady");
     let unscheduled = conditions.iter().find(|c| c.type_ == "PodScheduled" && c.status == "False");
     let unscheduled_since = unscheduled.and_then(|condition| condition.last_transition_time.as_ref());
@@ -77,7 +77,7 @@ pub(super) fn pod(cluster: &str, pod: &v1::Pod, stable: &StableObjects, now: Tim
     let namespace = pod.namespace().unwrap_or_default();
     let address = |port| node_address(cluster, &namespace, &name, port);
     let host = pod.spec.as_ref().and_then(|spec| spec.node_name.as_ref());
-    // The time by which it should have ended.
+    // The deadline by which the pod should have terminated.
     let ends = pod.metadata.deletion_timestamp.as_ref();
     let is_overdue = ends.is_some_and(|ends| seconds_since(ends) > OVERDUE_SECONDS);
     Some(Pod {
@@ -108,12 +108,12 @@ fn node_container(status: &PodStatus) -> Option<&ContainerStatus> {
     status.container_statuses.iter().flatten().find(|container| container.name == NODE_CONTAINER)
 }
 
-/// Why a pod does not answer, as far as Kubernetes says: the words of the kubelet about the container that does not start, and
-/// the last ones of the node itself if it has ended.
+/// Explains from the pod's status why it does not respond: the kubelet's reason for a container that does not start, and the last
+/// termination message, if any.
 fn why_silent(status: &PodStatus) -> String {
     let containers = status.init_container_statuses.iter().flatten().chain(node_container(status));
     let waiting = |container: &ContainerStatus| container.state.as_ref()?.waiting.clone();
-    // Those behind one that does not start only say that they wait for it.
+    // Report only the first waiting container, because the later ones are merely waiting for it.
     if let Some(waiting) = containers.clone().find_map(waiting) {
         let reason = waiting.reason.as_deref().unwrap_or("waiting");
         let message = waiting.message.as_deref().unwrap_or_default();
@@ -130,7 +130,7 @@ fn why_silent(status: &PodStatus) -> String {
     }
 }
 
-/// The end of what a container has said last, on one line.
+/// Returns the end of a termination message, on one line.
 fn last_words_of(message: &str) -> String {
     let words: Vec<&str> = message.split_whitespace().collect();
     let mut bytes = 0;
@@ -141,7 +141,7 @@ fn last_words_of(message: &str) -> String {
     words[words.len() - kept.count()..].join(" ")
 }
 
-/// What is the matter with pods that may well answer: a node that was killed for memory, or whose disk is full.
+/// Returns the problems of pods that may still be responding: a recent OOM kill, or a full disk.
 pub(super) fn troubles(pods: &[v1::Pod], seen: &[Pod], now: Timestamp) -> Vec<Reason> {
     let killed = pods.iter().filter(|pod| is_killed_for_memory(pod, now)).map(|pod| {
         let mut containers = pod.spec.iter().flat_map(|spec| &spec.containers);
@@ -163,7 +163,7 @@ fn is_killed_for_memory(pod: &v1::Pod, now: Timestamp) -> bool {
     })
 }
 
-/// Size of the largest volume that is bound to one of these claims.
+/// Returns the size of the largest volume that is bound to one of these PVCs.
 pub(super) fn volume_size(claims: &[PersistentVolumeClaim]) -> Option<Quantity> {
     let sizes = claims.iter().filter_map(|claim| capacity(claim).cloned());
     sizes.max_by_key(|size| quantity::bytes(&size.0).unwrap_or(0))
@@ -173,8 +173,8 @@ fn capacity(claim: &PersistentVolumeClaim) -> Option<&Quantity> {
     claim.status.as_ref()?.capacity.as_ref()?.get("storage")
 }
 
-/// What is said of a volume that has yet to grow to the size that its claim asks for. `size`: what the spec wants. Kubernetes lets no
-/// claim ask for as little as its volume has, so one may go on asking for more than that.
+/// Returns a wait reason if a volume has not yet been expanded to the size that its PVC requests. The target is capped at the
+/// spec's `size`: Kubernetes does not allow lowering a request back to the volume's capacity, so a PVC may keep requesting more.
 pub(super) fn growing(claim: &PersistentVolumeClaim, size: &str) -> Option<Reason> {
     let requests = claim.spec.as_ref()?.resources.as_ref()?.requests.as_ref()?;
     let (has, wanted) = (capacity(claim)?, requests.get("storage")?);
@@ -198,7 +198,7 @@ pub(super) fn volume(cluster: &str, claim: &PersistentVolumeClaim) -> Option<Vol
     Some(Volume {
         ordinal,
         uid: claim.uid().unwrap_or_default(),
-        // A claim that lost its volume has had one.
+        // A PVC in phase `Lost` also counts, because it was bound before.
         bound: phase != Some("Pending"),
         terminating: claim.metadata.deletion_timestamp.is_some(),
         cluster: claim.labels().get(CLUSTER_UID).and_then(|uid| Uuid::parse_str(uid).ok()),
@@ -217,7 +217,7 @@ mod tests {
     use serde_json::{from_value, json};
 
     #[test]
-    fn a_host_is_silent_once_kubernetes_takes_back_that_its_pods_are_ready() {
+    fn host_is_unresponsive_if_pod_is_unready_but_its_containers_are_ready() {
         let silent_host = |ready: &str, containers: &str| {
             let conditions =
                 json!([{"type": "Ready", "status": ready}, {"type": "ContainersReady", "status": containers}]);

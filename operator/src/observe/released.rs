@@ -1,4 +1,4 @@
-//! `PersistentVolumes` that no claim has: they are left of deleted ones, or somebody has reserved them.
+//! Finds `PersistentVolumes` without a PVC: those retained after their PVC was deleted, and those reserved for a future PVC.
 
 use super::{ObserveError, failed};
 use crate::crd::KeyValueCluster;
@@ -11,12 +11,12 @@ use kube::{Api, Client, ResourceExt};
 use std::collections::BTreeMap;
 use uuid::Uuid;
 
-/// Volumes without a claim that were, or are to be, those of a cluster.
+/// Volumes without a PVC that belonged to a cluster or are reserved for it, with their pod ordinals, oldest first.
 #[derive(Clone, Debug, Default)]
 pub struct Unclaimed(Vec<(u32, PersistentVolume)>);
 
-/// The volumes that pods ran on before, by their ordinals. They are looked for only when a pod runs on another volume than the ring says.
-/// Without the right to look, there are none.
+/// Returns the released volumes that pods used before, by ordinal. The search runs only if a pod reports a different incarnation
+/// than the ring has. It finds nothing if the operator may not list volumes.
 pub(super) async fn released(
     client: &Client,
     cluster: &KeyValueCluster,
@@ -36,7 +36,7 @@ pub(super) async fn released(
     if lost.is_empty() {
         return Ok(BTreeMap::new());
     }
-    // Without an answer, others would take the places of nodes whose volumes can be put back.
+    // Propagate a failure. Otherwise the planner would replace nodes whose volumes could still be rebound.
     let unclaimed = unclaimed(client, cluster).await?;
     let found =
         lost.into_iter().filter_map(|(ordinal, member)| Some((ordinal, unclaimed.of(cluster, ordinal, member)?)));
@@ -45,16 +45,17 @@ pub(super) async fn released(
     Ok(found.filter(|(_, volume)| !in_use.contains(volume)).collect())
 }
 
-/// Volumes that an earlier cluster of the name has left.
+/// Volumes that an earlier cluster with the same name left behind.
 #[derive(Clone, Debug, Default)]
 pub struct LeftVolumes {
-    /// Those with its data, without which this one began.
+    /// Volumes with that cluster's data, which this cluster did not adopt.
     pub names: Vec<String>,
-    /// What the first volume claims may ask for at most, if somebody has reserved volumes for them.
+    /// The maximum size that the initial PVCs may request, if volumes are reserved for them.
     pub reserved_size: Option<Quantity>,
 }
 
-/// Looks for such volumes while the cluster is being made; later on, now and then, for those that the status names.
+/// Searches for an earlier cluster's volumes while this cluster is being created (`begins`). Afterwards, it only rechecks the
+/// volumes in the status, and only if `looks_around` is true.
 pub(super) async fn left(
     client: &Client,
     cluster: &KeyValueCluster,
@@ -67,19 +68,19 @@ pub(super) async fn left(
     }
     let unclaimed = unclaimed(client, cluster).await?;
     let names = match begins {
-        // One that begins with a backup does so on purpose.
+        // A cluster that is restored from a backup ignores old volumes on purpose.
         true if cluster.spec.restore.is_some() => Vec::new(),
         true => unclaimed.newest(cluster.spec.replicas.unsigned_abs()).into_values().collect(),
-        // Whatever else is left since: claims of the present cluster may have been deleted, too.
+        // Do not add other released volumes, because they may come from deleted PVCs of the current cluster.
         false => unclaimed.among_left(known),
     };
     Ok(LeftVolumes { names, reserved_size: unclaimed.reserved_size(&cluster.spec.storage.size) })
 }
 
-/// Looks for volumes that no claim has. Without the right to look, there are none.
+/// Lists the cluster's volumes that have no PVC. Returns none if the operator may not list volumes.
 ///
 /// # Errors
-/// [`ObserveError`] when the API server did not answer.
+/// Fails with [`ObserveError`] if the API server request fails for another reason.
 pub async fn unclaimed(client: &Client, cluster: &KeyValueCluster) -> Result<Unclaimed, ObserveError> {
     let volumes: Api<PersistentVolume> = Api::all(client.clone());
     match volumes.list(&ListParams::default()).await.map_err(failed("PersistentVolumes")) {
@@ -105,8 +106,8 @@ impl Unclaimed {
         Self(found)
     }
 
-    /// The volume that a member ran on: the one that the status has noted, whatever its pod ran on since. Where an earlier release has
-    /// noted none, it is the newest that is left.
+    /// Returns the volume that a member used. This is the one recorded in the status, regardless of which volumes its pod has
+    /// used since. If an earlier release recorded none, it is the newest one for the pod.
     fn of(&self, cluster: &KeyValueCluster, ordinal: u32, member: Uuid) -> Option<String> {
         let member = member.to_string();
         let noted =
@@ -119,14 +120,15 @@ impl Unclaimed {
         }
     }
 
-    /// Those of some volumes that no claim has taken since, and nobody has removed.
+    /// Filters `names` down to the volumes that still exist and have not been bound again.
     fn among_left(&self, mut names: Vec<String>) -> Vec<String> {
         let is_left = |volume: &PersistentVolume| is_in(volume, RELEASED) || is_in(volume, RESERVED);
         names.retain(|name| self.0.iter().any(|(_, volume)| is_left(volume) && volume.name_any() == *name));
         names
     }
 
-    /// The newest volume of each claim. Those that are merely reserved for pods which are not wanted may always have been empty.
+    /// Returns the newest volume for each ordinal. Skips volumes that are only reserved for ordinals beyond `replicas`, because
+    /// they may never have held data.
     #[must_use]
     pub fn newest(&self, replicas: u32) -> BTreeMap<u32, String> {
         let counts = |(ordinal, volume): &&(u32, PersistentVolume)| {
@@ -135,8 +137,8 @@ impl Unclaimed {
         self.0.iter().filter(counts).map(|(ordinal, volume)| (*ordinal, volume.name_any())).collect()
     }
 
-    /// The least size of those that somebody has reserved for the claims, if it is less than `wanted`: Kubernetes gives none to a claim
-    /// that asks for more.
+    /// Returns the size of the smallest reserved volume, if it is below `wanted`. Kubernetes would not bind it to a PVC that
+    /// requests more.
     #[must_use]
     pub fn reserved_size(&self, wanted: &str) -> Option<Quantity> {
         let size = |volume: &PersistentVolume| volume.spec.as_ref()?.capacity.as_ref()?.get("storage").cloned();
@@ -148,7 +150,7 @@ impl Unclaimed {
 }
 
 const RELEASED: &str = "Released";
-/// Also for a moment after the claim was deleted.
+/// A volume stays in this phase for a moment after its PVC is deleted.
 const BOUND: &str = "Bound";
 const RESERVED: &str = "Available";
 
@@ -156,7 +158,8 @@ fn is_in(volume: &PersistentVolume, phase: &str) -> bool {
     volume.status.as_ref().and_then(|status| status.phase.as_deref()) == Some(phase)
 }
 
-/// The pod whose claim a volume is or was for, or is reserved for, if the volume outlives it.
+/// Returns the ordinal of the pod whose PVC a volume is bound to, was bound to, or is reserved for. Returns `None` if the volume
+/// does not outlive the PVC.
 fn ordinal(namespace: &str, cluster: &str, volume: &PersistentVolume) -> Option<u32> {
     let spec = volume.spec.as_ref()?;
     let claim = spec.claim_ref.as_ref().filter(|claim| claim.namespace.as_deref() == Some(namespace))?;
@@ -167,7 +170,7 @@ fn ordinal(namespace: &str, cluster: &str, volume: &PersistentVolume) -> Option<
     ordinal.filter(|_| (stays || is_in(volume, RESERVED)) && volume.metadata.deletion_timestamp.is_none())
 }
 
-/// The volume that each node runs on which answers, by its incarnation.
+/// Returns the `PersistentVolume` of each responding node, by incarnation.
 pub(super) fn in_use(
     pods: &[k8s_openapi::api::core::v1::Pod],
     seen: &[Pod],
@@ -176,7 +179,7 @@ pub(super) fn in_use(
     let volume = |pod: &Pod| {
         let made = pods.iter().find(|made| made.name_any() == pod.name)?.creation_timestamp()?;
         let claim = claims.iter().find(|claim| claim.name_any() == format!("data-{}", pod.name))?;
-        // A node that was ended by force may answer for a moment when its claim is another one already.
+        // A force-deleted node may still respond briefly after its PVC was recreated, so ignore a PVC that is newer than the pod.
         let is_its_own = claim.creation_timestamp().is_some_and(|claimed| claimed <= made);
         Some((pod.answer()?.incarnation, claim.spec.as_ref()?.volume_name.clone().filter(|_| is_its_own)?))
     };
@@ -218,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn volumes_that_stay_are_found_by_the_claims_that_they_were_for() {
+    fn retained_volumes_are_found_by_their_claim_refs() {
         let [newest, reserved] = ["newest", "reserved"].map(str::to_owned);
         assert_eq!(unclaimed("shop").newest(3), [(0, newest.clone())].into());
         assert_eq!(unclaimed("shop").newest(4), [(0, newest), (3, reserved)].into());
@@ -226,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn volumes_that_were_named_once_stay_named_until_they_are_taken() {
+    fn leftover_volumes_stay_listed_until_bound_or_deleted() {
         let known = ["older", "in-use", "goes", "reserved", "removed"].map(str::to_owned).to_vec();
         assert_eq!(
             unclaimed("shop").among_left(known),
@@ -236,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn claims_ask_for_no_more_than_reserved_volumes_have() {
+    fn claim_size_is_capped_at_the_size_of_reserved_volumes() {
         let size = |wanted| unclaimed("shop").reserved_size(wanted).map(|size| size.0);
         assert_eq!(size("10Gi").as_deref(), Some("4Gi"));
         assert_eq!(size("4Gi"), None);
@@ -244,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn the_volume_to_put_back_is_the_one_that_was_noted() {
+    fn volume_to_rebind_is_the_one_in_the_status() {
         let member = Uuid::from_u128(7);
         let of = |noted: serde_json::Value| {
             let cluster: KeyValueCluster = from_value(json!({

@@ -1,8 +1,7 @@
-//! What hardly ever changes around the pods: the objects built from the spec, but for the `StatefulSet`, and the zones of hosts.
+//! Observations that rarely change: the objects built from the spec, except the `StatefulSet`, and the zones of hosts.
 //!
-//! While something is under way there is a round each second, and half of what it reads would be this. So rounds may go by
-//! what one a few seconds before has read: the worst that comes of it is that a Service that somebody has changed is
-//! put right as much later.
+//! During an operation, the cluster is reconciled every second, and these would be half of its reads. They are therefore cached
+//! for a few seconds. At worst, this delays reverting a manual edit, for example of a Service, by the same time.
 
 use super::{ObserveError, failed};
 use crate::build::{self, BUILT_FROM, Built};
@@ -16,19 +15,19 @@ use kube::core::PartialObjectMeta;
 use kube::{Api, Client, ResourceExt};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// See the module.
+/// A cacheable snapshot of the observations that rarely change.
 #[derive(Clone, Debug, Default)]
 pub struct StableObjects {
-    /// Kinds and metadata of the objects, which say from what they were built and who has set what.
+    /// Kind and metadata of each object, including its fingerprint and managed fields.
     objects: Vec<(&'static str, ObjectMeta)>,
-    /// The label that tells a host's zone; `None`: zones do not matter.
+    /// The label with a host's zone, or `None` if zones are not configured.
     topology_key: Option<String>,
     /// Zone of each host that runs a pod of the cluster, if it has one.
     zones: BTreeMap<String, Option<String>>,
 }
 
 impl StableObjects {
-    /// Reads them, but for what was read `earlier`.
+    /// Reads the objects, or returns a copy of `earlier` if it is given.
     pub(super) async fn read(
         client: &Client,
         cluster: &KeyValueCluster,
@@ -40,14 +39,14 @@ impl StableObjects {
         Ok(Self { objects: own_objects(client, cluster).await?, ..Self::default() })
     }
 
-    /// What each object was built from, by kind and name.
+    /// Returns the fingerprint of each object, by kind and name.
     pub(super) fn fingerprints(&self) -> BTreeMap<(&'static str, String), Option<String>> {
         let fingerprint = |object: &ObjectMeta| object.annotations.as_ref()?.get(BUILT_FROM).cloned();
         let name = |object: &ObjectMeta| object.name.clone().unwrap_or_default();
         self.objects.iter().map(|(kind, object)| ((*kind, name(object)), fingerprint(object))).collect()
     }
 
-    /// Objects in which somebody has changed what was built, and who.
+    /// Returns the objects in which the operator's fields were edited, each with the editor's field manager.
     pub(super) fn edited(&self, built: &Built) -> Vec<(String, String)> {
         let edited = self.objects.iter().filter_map(|(kind, object)| {
             let name = object.name.clone()?;
@@ -57,22 +56,22 @@ impl StableObjects {
         edited.collect()
     }
 
-    /// The Secret with the cluster's user.
+    /// Returns the metadata of the default user's Secret.
     fn user(&self) -> Option<&ObjectMeta> {
         self.objects.iter().find(|(kind, _)| *kind == "Secret").map(|(_, object)| object)
     }
 
-    /// Owners of the cluster's user.
+    /// Returns the owners of the default user's Secret.
     pub(super) fn user_owners(&self) -> Option<&Vec<OwnerReference>> {
         self.user()?.owner_references.as_ref()
     }
 
-    /// Since when the cluster's user has another password than before.
+    /// Returns when the default user's password was regenerated, if it was.
     pub fn password_since(&self) -> Option<&str> {
         self.user()?.annotations.as_ref()?.get(build::PASSWORD_SINCE).map(String::as_str)
     }
 
-    /// Reads the zones of hosts that are not known yet.
+    /// Reads the zones of hosts that are not cached yet.
     pub(super) async fn add_zones(
         &mut self,
         client: &Client,
@@ -105,7 +104,7 @@ impl StableObjects {
     }
 }
 
-/// Metadata of the cluster's own objects; those of others are none of the operator's business.
+/// Reads the metadata of the objects that the cluster controls, and ignores other objects with the same names.
 async fn own_objects(
     client: &Client,
     cluster: &KeyValueCluster,

@@ -1,6 +1,7 @@
-//! Volumes that no Node can ever reach again: on the disk of a host that is gone, or gone themselves.
+//! Detects stranded volumes, which no host can ever reach again: the volume is local to a host that is gone, or is gone itself.
 //!
-//! A volume that other hosts can use waits for them, however long there is none: a disk of a zone or region outlives all its Nodes.
+//! A volume that other hosts could mount is never stranded, however long no such host exists, because a zonal or regional disk
+//! outlives its Nodes.
 
 use super::{ObserveError, failed};
 use annulus_planner::{Observed, Pod};
@@ -14,8 +15,7 @@ use kube::{Api, Client, ResourceExt};
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-/// Why each of these claims is out of reach for good, by the claim's name. Only claims of pods for which no Node could
-/// be found are looked into.
+/// Returns the reason why each stranded PVC is unreachable, by PVC name. Only the PVCs of unschedulable pods are checked.
 pub(super) async fn volumes(
     client: &Client,
     claims: &[PersistentVolumeClaim],
@@ -42,14 +42,14 @@ pub(super) async fn volumes(
     Ok(try_join_all(read).await?.into_iter().flatten().collect())
 }
 
-/// Since when volumes are out of reach for good, by the UIDs of their claims.
+/// When each volume was first seen to be stranded, by the UID of its PVC.
 #[derive(Clone, Debug, Default)]
 pub struct StrandedSince(BTreeMap<String, Instant>);
 
 impl StrandedSince {
-    /// Counts how long pods have waited for a host since their volumes were first seen to be out of reach: before, they may have waited
-    /// for something else, such as a host that was being repaired. While no node answers, all hosts may have been turned off, and
-    /// come back one after the other; so that time does not count. Another operator counts anew.
+    /// Caps each pod's unscheduled time at the time since its volume was first seen to be stranded. Before that, the pod may have
+    /// waited for something else, such as a host under repair. The timer is reset while no node responds, because all hosts may
+    /// have been shut down and may return one by one. It also restarts with the operator.
     pub fn note(&mut self, observed: &mut Observed, now: Instant) {
         let Observed { pods, volumes, .. } = observed;
         let mut before = std::mem::take(&mut self.0);
@@ -69,11 +69,11 @@ impl StrandedSince {
     }
 }
 
-/// Labels whose value stands for a single host have one of these names, behind the domain of whoever sets them.
+/// Names of labels, without their domain prefix, whose value identifies a single host.
 const HOST_LABELS: [&str; 4] = ["hostname", "node", "nodename", "nodeid"];
 
-/// Why the volume of this claim can never be reached again, if so. A claim that has never been bound to one can be
-/// bound anywhere yet.
+/// Returns why the PVC's volume is permanently unreachable, if it is. A PVC that was never bound is not stranded, because it can
+/// still be bound anywhere.
 fn why(
     claim: &PersistentVolumeClaim,
     volume: Option<&PersistentVolume>,
@@ -91,14 +91,14 @@ fn why(
         .then(|| format!("PersistentVolume {name} can only be used on {host}, which is gone"))
 }
 
-/// The host whose disk a volume is on; `None`: it can be used on several, or on ones that are yet to come.
+/// Returns the single host to which a volume is local, or `None` if other hosts, including future ones, could mount it.
 fn only_host(terms: &[NodeSelectorTerm]) -> Option<&str> {
     let mut hosts = terms.iter().map(host);
     let first = hosts.next()??;
     hosts.all(|host| host == Some(first)).then_some(first)
 }
 
-/// The host that a term names.
+/// Returns the single host that a selector term requires, if there is one.
 fn host(term: &NodeSelectorTerm) -> Option<&str> {
     let by_label = term.match_expressions.iter().flatten().filter(|e| {
         let name = e.key.rsplit('/').next().unwrap_or_default();
@@ -111,8 +111,8 @@ fn host(term: &NodeSelectorTerm) -> Option<&str> {
     })
 }
 
-/// Whether a Node satisfies a term. What is not understood here counts as satisfied, so that no volume is given up by
-/// a misunderstanding.
+/// Returns whether a Node matches a selector term. Unknown operators and fields count as matching, so that they never cause a
+/// volume to be abandoned.
 fn fits(term: &NodeSelectorTerm, node: &PartialObjectMeta<Node>) -> bool {
     let labels = term.match_expressions.iter().flatten().all(|e| satisfied(e, node.labels().get(&e.key)));
     let name = node.name_any();
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_waits_for_a_lost_volume_since_it_was_first_seen_to_be_lost() {
+    fn replacement_timer_starts_when_the_volume_is_first_seen_stranded() {
         let pod: k8s_openapi::api::core::v1::Pod = from_value(json!({
             "metadata": {"name": "demo-0"},
             "status": {"conditions": [
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_is_stranded_when_the_nodes_it_is_bound_to_are_gone() {
+    fn volume_is_stranded_when_it_or_its_host_is_gone() {
         let claim = claim(Some("v"));
         let local = volume("In", &["node-2"]);
         assert_eq!(why(&claim, Some(&local), &nodes(&["node-1", "node-2"])), None);
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_that_some_node_may_reach_is_not() {
+    fn volume_that_a_host_may_reach_is_not_stranded() {
         let none = nodes(&["node-1"]);
         assert_eq!(why(&claim(None), None, &none), None, "never bound");
         let anywhere: PersistentVolume = from_value(json!({"spec": {}})).unwrap();
@@ -221,7 +221,7 @@ mod tests {
         assert_eq!(why(&claim(Some("v")), Some(&volume("Exists", &[])), &none), None);
     }
     #[test]
-    fn only_the_disk_of_a_host_goes_with_it() {
+    fn only_local_volumes_are_lost_with_their_host() {
         let is_lost = |terms: Value| {
             let affinity = json!({"required": {"nodeSelectorTerms": terms}});
             let volume = from_value(json!({"spec": {"nodeAffinity": affinity}})).unwrap();
@@ -236,7 +236,7 @@ mod tests {
             (json!([labels(json!([hostname("gone"), zone()]))]), true),
             (json!([{"matchFields": [is_in("metadata.name", &["gone"])]}]), true),
             (json!([labels(json!([is_in("topology.topolvm.io/node", &["gone"])]))]), true),
-            // Disks that other hosts can use, be they there or not.
+            // Volumes that other hosts could mount, whether or not such hosts exist.
             (json!([labels(json!([zone()]))]), false),
             (json!([labels(json!([is_in("topology.kubernetes.io/region", &["r"])]))]), false),
             (json!([labels(json!([is_in("topology.ebs.csi.aws.com/zone", &["a"])]))]), false),

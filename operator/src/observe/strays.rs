@@ -1,4 +1,4 @@
-//! Pods of a cluster that lack its labels, so that a list by label does not have them.
+//! Finds pods of a cluster that have lost its labels, and are therefore missing from a list by label selector.
 
 use super::{ObserveError, failed};
 use crate::crd::KeyValueCluster;
@@ -9,10 +9,11 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::api::ListParams;
 use kube::{Api, Client, ResourceExt};
 
-/// Missing pods that are looked for at once.
+/// Maximum number of missing pods that are looked up per reconciliation.
 const PODS_MAX: usize = 8;
 
-/// Those among the pods that the `StatefulSet` should have, by name and UID. `found`: those that have the labels.
+/// Returns the name and UID of each pod of the `StatefulSet` that lacks the cluster's labels. `found` are the pods that have
+/// them.
 pub(super) async fn unlabelled(
     client: &Client,
     cluster: &KeyValueCluster,

@@ -1,5 +1,5 @@
-//! What keeps a pod from starting, in the words of Kubernetes: a Secret that is missing, a volume that cannot be mounted, a
-//! storage class that does not exist.
+//! Reads Kubernetes Events to explain why a pod does not start, such as a missing Secret, a failed mount or an unknown storage
+//! class.
 
 use super::{ObserveError, failed};
 use annulus_planner::{Observation, Pod};
@@ -11,12 +11,12 @@ use k8s_openapi::jiff::Timestamp;
 use kube::api::ListParams;
 use kube::{Api, Client, ResourceExt};
 
-/// Pods that are looked into in one round; what keeps one from starting usually keeps all of them.
+/// Maximum number of pods that are examined per reconciliation. Usually all pods fail for the same reason.
 const PODS_MAX: usize = 3;
 const EVENTS_MAX: u32 = 20;
 
-/// Adds the last warning about each pod that does not run to what is known of it: about its volume claim, as long as that waits
-/// for a volume, else about itself.
+/// Appends the latest warning Event to the message of each pod that is not running. It is the PVC's warning if the PVC is
+/// pending, and otherwise the pod's.
 pub(super) async fn add(
     client: &Client,
     namespace: &str,
@@ -40,7 +40,7 @@ pub(super) async fn add(
     try_join_all(read).await.map(drop)
 }
 
-/// Why Kubernetes makes no more pods of a `StatefulSet`, if it refuses them.
+/// Returns why Kubernetes refuses to create pods for a `StatefulSet`, if it does.
 pub(super) async fn refused(client: &Client, stateful_set: &StatefulSet) -> Result<Option<String>, ObserveError> {
     let events: Api<Event> = Api::namespaced(client.clone(), &stateful_set.namespace().unwrap_or_default());
     let fields =
@@ -49,14 +49,16 @@ pub(super) async fn refused(client: &Client, stateful_set: &StatefulSet) -> Resu
     Ok(last(&list.map_err(failed("Events"))?.items).and_then(|warning| refusal(&warning)))
 }
 
-/// What a rule of the cluster has against a pod, in a warning of the `StatefulSet`'s controller. Other failures pass.
+/// Extracts a quota or admission rejection from a warning of the `StatefulSet` controller. Other failures are transient, and are
+/// ignored.
 fn refusal(warning: &str) -> Option<String> {
     let said = warning.split_once("error: ").map_or(warning, |(_, said)| said);
     let is_refusal = said.contains(" is forbidden: ") || said.contains(" denied the request");
     is_refusal.then(|| said.to_owned())
 }
 
-/// UID of the object whose warnings tell why a pod does not run; `None`: it runs, or is known to wait for a host.
+/// Returns the UID of the object whose warnings explain why a pod is not running. Returns `None` if the pod is running, or is
+/// already known to be unschedulable.
 fn about(pod: &Pod, claims: &[PersistentVolumeClaim]) -> Option<String> {
     if pod.running || pod.terminating || pod.answer().is_some() {
         return None;
@@ -73,7 +75,7 @@ fn about(pod: &Pod, claims: &[PersistentVolumeClaim]) -> Option<String> {
     }
 }
 
-/// The newest of some events, as a sentence.
+/// Returns the message of the newest Event, on one line.
 fn last(events: &[Event]) -> Option<String> {
     let newest = events.iter().max_by_key(|event| when(event))?;
     newest.note.as_ref().map(|note| note.split_whitespace().collect::<Vec<_>>().join(" "))
@@ -82,7 +84,7 @@ fn last(events: &[Event]) -> Option<String> {
 fn when(event: &Event) -> Option<Timestamp> {
     let series = event.series.as_ref().map(|series| series.last_observed_time.0);
     let once = event.event_time.as_ref().map(|time| time.0);
-    // Kubelets still write the older fields.
+    // Kubelets still write the deprecated timestamp fields.
     let older = event.deprecated_last_timestamp.as_ref().map(|time| time.0);
     series.or(once).or(older)
 }
@@ -102,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_warning_counts_however_it_tells_its_time() {
+    fn newest_warning_is_chosen_across_timestamp_fields() {
         let older = event(json!({
             "note": "an old story", "deprecatedLastTimestamp": "2026-01-01T00:00:00Z",
         }));
@@ -115,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn what_forbids_pods_is_told_and_what_passes_is_not() {
+    fn pod_rejections_are_reported_and_transient_errors_are_not() {
         let quota = r#"pods "demo-2" is forbidden: exceeded quota: small, requested: pods=1, used: pods=2, limited: pods=2"#;
         let warning = format!("create Pod demo-2 in StatefulSet demo failed error: {quota}");
         assert_eq!(refusal(&warning).as_deref(), Some(quota));
@@ -123,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_whose_claim_waits_for_a_volume_is_explained_by_the_claim() {
+    fn pod_with_a_pending_pvc_is_explained_by_the_pvc() {
         let about = |status: Value, phase: &str| {
             let pod = from_value(json!({"metadata": {"name": "demo-0", "uid": "pod"}, "status": status})).unwrap();
             let pod = objects::pod("demo", &pod, &StableObjects::default(), Timestamp::UNIX_EPOCH).unwrap();

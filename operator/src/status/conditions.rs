@@ -1,4 +1,4 @@
-//! The conditions.
+//! Computes the status conditions.
 
 use super::{Health, Round, answering};
 use crate::build;
@@ -10,7 +10,7 @@ use dynamo::ring::Quorums;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use kube::ResourceExt;
 
-/// One condition before its times are filled in.
+/// A condition without its timestamp and generation.
 struct Verdict {
     type_: &'static str,
     holds: bool,
@@ -18,7 +18,7 @@ struct Verdict {
     message: String,
 }
 
-/// All conditions. The time of one changes when its status does.
+/// Returns all conditions. A condition's transition time changes only when its status does.
 pub(super) fn conditions(
     round: &Round<'_>,
     health: &Health,
@@ -55,7 +55,7 @@ pub(super) fn conditions(
     .collect()
 }
 
-/// What `kubectl wait`, Argo CD and Flux ask for: everything is as the spec says.
+/// The `Ready` condition, which `kubectl wait`, Argo CD and Flux check: the cluster matches its spec.
 fn ready(round: &Round<'_>, phase: &'static str) -> Verdict {
     let (holds, reason, message) = match (round.invalid, phase) {
         (Some(invalid), _) => (false, "SpecRefused", invalid.to_string()),
@@ -77,7 +77,7 @@ fn following(round: &Round<'_>) -> String {
     )
 }
 
-/// Why the Service for clients selects no pod yet.
+/// Returns why the client Service selects no pods, if that is the case.
 fn closed<'a>(round: &'a Round<'_>) -> Option<&'a Reason> {
     let is_why = |reason: &&Reason| {
         matches!(
@@ -115,7 +115,8 @@ fn available(round: &Round<'_>, health: &Health) -> Verdict {
     Verdict { type_: "Available", holds, reason, message }
 }
 
-/// Whether enough nodes are ready for all requests, by the word of Kubernetes: the operator may have nothing left to ask them with.
+/// Returns whether enough pods are ready for all quorums. It relies on Kubernetes, because the operator may have lost its
+/// credentials for querying nodes.
 fn nodes_serve(round: &Round<'_>) -> bool {
     let had_ring = round.cluster.status.as_ref().is_some_and(|status| status.ring.is_some());
     let ready = round.observed.pods.iter().filter(|pod| pod.ready && !pod.terminating).count();
@@ -159,7 +160,7 @@ fn rebalancing(rebalance: Option<&RebalanceStatus>) -> Verdict {
     Verdict { type_: "Rebalancing", holds, reason, message }
 }
 
-/// Whether all copies of something were lost, and no person has confirmed it.
+/// The `DataLost` condition: all replicas of some data were lost, and no administrator has confirmed it.
 fn data_lost(round: &Round<'_>) -> Verdict {
     let (holds, reason, message) = match round.plan.loss(round.observed) {
         None => (false, "NoneLost", "no partition has lost all its copies".to_owned()),
@@ -172,7 +173,7 @@ fn data_lost(round: &Round<'_>) -> Verdict {
     Verdict { type_: DATA_LOST, holds, reason, message }
 }
 
-/// Whether the cluster began without data that an earlier one of its name has left.
+/// The `VolumesLeft` condition: the cluster started empty, although an earlier one with its name left volumes behind.
 fn volumes_left(round: &Round<'_>) -> Verdict {
     let (holds, reason, message) = match round.left_volumes {
         [] => (false, "NoneLeft", "no earlier cluster of this name has left other volumes".to_owned()),
@@ -190,7 +191,7 @@ fn volumes_left(round: &Round<'_>) -> Verdict {
     Verdict { type_: "VolumesLeft", holds, reason, message }
 }
 
-/// Whether clients have to log in.
+/// The `AuthRequired` condition: clients must authenticate.
 fn auth_required(round: &Round<'_>) -> Verdict {
     let auth = round.cluster.spec.auth.clone().unwrap_or_default();
     let (secret, _) = build::users(round.cluster);
@@ -214,7 +215,7 @@ fn auth_required(round: &Round<'_>) -> Verdict {
     Verdict { type_: "AuthRequired", holds, reason, message }
 }
 
-/// Whether nodes use the certificates that they were given.
+/// The `CertificatesValid` condition: all nodes have loaded their current certificates.
 fn certificates(round: &Round<'_>) -> Verdict {
     let (holds, reason, message) = match error_of_nodes(round, |status| &status.certificate_error) {
         None if round.authority_is_new => {
@@ -232,7 +233,7 @@ fn certificates(round: &Round<'_>) -> Verdict {
     Verdict { type_: "CertificatesValid", holds, reason, message }
 }
 
-/// Whether nodes use the users that they were given.
+/// The `UsersValid` condition: all nodes have loaded the current users.
 fn users(round: &Round<'_>) -> Verdict {
     let (holds, reason, message) = match error_of_nodes(round, |status| &status.users_error) {
         None => (true, "UsersInUse", "all nodes use the users that they were given".to_owned()),
@@ -246,7 +247,7 @@ fn users(round: &Round<'_>) -> Verdict {
     Verdict { type_: "UsersValid", holds, reason, message }
 }
 
-/// An error that nodes report: of the first, and how many more have one.
+/// Formats the error of the first node that reports one, and the number of other nodes with an error.
 fn error_of_nodes(round: &Round<'_>, error: impl Fn(&NodeStatus) -> &String) -> Option<String> {
     let pods = round.observed.pods.iter().filter_map(|pod| Some((&pod.name, error(&pod.answer()?.status))));
     let mut errors = pods.filter(|(_, error)| !error.is_empty());

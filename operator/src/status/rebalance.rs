@@ -1,7 +1,7 @@
-//! How far a rebalance is, in partitions and bytes.
+//! Computes the progress of a rebalance, in partitions and bytes.
 //!
-//! Bytes moved are counted by the nodes that receive them. What would have been the least is estimated: the moves of
-//! replicas that any plan needs, times the mean size of a replica of a partition when the rebalance began.
+//! The receiving nodes count the bytes moved. The minimum is an estimate: the number of replica moves that any plan needs, times
+//! the mean size of a partition's replica when the rebalance started.
 
 use super::{Round, count};
 use crate::crd::{KeyValueClusterStatus, LastRebalance, RebalanceStatus};
@@ -10,7 +10,7 @@ use dynamo::moves;
 use dynamo::ring::{MemberState, Ring, Target};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
-/// The rebalance under way, and the last one that ended.
+/// Returns the rebalance in progress and the last finished one.
 pub(super) fn rebalance(
     round: &Round<'_>,
     before: &KeyValueClusterStatus,
@@ -22,7 +22,7 @@ pub(super) fn rebalance(
         (Some(target), running) => {
             let begun = running.as_ref().filter(|running| running.target_epoch == signed(target.epoch));
             let last = match (begun, running) {
-                // Another wish took over: what was moved for the earlier one is not forgotten.
+                // A new target has superseded the running rebalance, so record that one as finished.
                 (None, Some(earlier)) => Some(ended(round, earlier)),
                 _ => before.last_rebalance.clone(),
             };
@@ -31,7 +31,7 @@ pub(super) fn rebalance(
         (None, Some(finished)) => (None, Some(ended(round, finished))),
         (None, None) => {
             let last = before.last_rebalance.clone().map(|mut last| {
-                // A node that answers late still adds what it has copied.
+                // A node that responds late can still add the bytes that it has copied.
                 last.bytes_moved =
                     last.bytes_moved.max(signed(moved(round.observed, unsigned(last.target_epoch))));
                 last
@@ -46,11 +46,11 @@ fn under_way(round: &Round<'_>, ring: &Ring, target: &Target, begun: Option<&Reb
     let bytes_moved = moved(round.observed, target.epoch);
     let started_at = begun.and_then(|begun| begun.started_at.clone()).unwrap_or(Time(round.now));
     let from = begun.map_or_else(|| members_before(round, ring), |begun| begun.from);
-    // Estimated once: while n changes, lists are no longer as long as those that the bytes were counted in.
+    // Estimate only once. While n changes, the preference lists no longer match the replicas in which the bytes were counted.
     let (bytes_before, bytes_total, bytes_minimum) = begun.map_or_else(
         || {
             let lists = ring.partitions.iter().map(|placement| placement.preference.len() as u64);
-            // Some may not answer just now.
+            // Extrapolate from the responding nodes, because some may be down.
             let served = round.observed.served(ring);
             let estimate = |replicas| signed(served.bytes_of(replicas));
             (
@@ -92,8 +92,8 @@ fn ended(round: &Round<'_>, rebalance: &RebalanceStatus) -> LastRebalance {
     }
 }
 
-/// Members that were meant to hold data before this target was set: by the ring observed before it was published, or,
-/// if that was missed, by those that are in.
+/// Returns the number of members that held data before the target was set. It counts the non-leaving members of the previous ring
+/// or, if that ring was not observed, the non-joining members of this one.
 fn members_before(round: &Round<'_>, ring: &Ring) -> i32 {
     let meant = |ring: &Ring| ring.members.iter().filter(|m| m.state != MemberState::Leaving).count();
     let held = |ring: &Ring| ring.members.iter().filter(|m| m.state != MemberState::Joining).count();
@@ -101,7 +101,7 @@ fn members_before(round: &Round<'_>, ring: &Ring) -> i32 {
     count(observed.map_or_else(|| held(ring), meant))
 }
 
-/// Bytes copied for the target set in this epoch.
+/// Returns the bytes that nodes have copied for the target that was set in `target_epoch`.
 fn moved(observed: &Observed, target_epoch: u64) -> u64 {
     let moved = |pod: &Pod| pod.answer().and_then(|answer| answer.status.moved);
     observed
@@ -113,7 +113,7 @@ fn moved(observed: &Observed, target_epoch: u64) -> u64 {
         .sum()
 }
 
-/// Time left at the rate so far.
+/// Estimates the time remaining from the average rate so far.
 fn eta(elapsed_seconds: i64, done: u32, left: usize) -> Option<String> {
     let left = i64::try_from(left).ok()?;
     if done == 0 || elapsed_seconds <= 0 {

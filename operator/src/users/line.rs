@@ -1,4 +1,4 @@
-//! What nodes are told of a `KeyValueUser`: a line as in a Redis ACL file, if the cluster lets it in. Pure.
+//! Builds the Redis ACL line for a `KeyValueUser`, if the cluster admits the user. Performs no I/O.
 
 use super::NotReady;
 use crate::build::{login, sha256};
@@ -6,19 +6,20 @@ use crate::crd::{KeyValueCluster, KeyValueUser};
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 
-/// How long the password before works beside a new one: nodes need two minutes to know that, and then applications restart.
+/// How long the previous password stays valid after a rotation. Nodes need up to two minutes to load the new one, and then
+/// applications have to restart.
 const OVERLAP_SECONDS: i64 = 300;
-/// Rules behind those of users that are kept to a part of the keys. These commands are about all keys, or about other clients.
+/// Rules appended for users that are restricted to a key prefix. These commands affect all keys or other clients.
 const KEPT_TO_A_PART: &str = "-@admin -flushall -flushdb -function -script|flush";
 
-/// What a user may do in a cluster.
+/// Returns a user's effective ACL rules in a cluster.
 ///
 /// # Errors
-/// [`NotReady`]: the cluster does not let it in, or not with its rules.
+/// Fails with [`NotReady`] if the cluster does not admit the user, or does not allow its rules.
 pub fn rules(cluster: &KeyValueCluster, user: &KeyValueUser) -> Result<String, NotReady> {
     let prefix =
         key_prefix(cluster, &user.namespace().unwrap_or_default()).ok_or_else(|| NotReady::missing(user))?;
-    // Joined by blanks, so that no rule can begin another line.
+    // Split on all whitespace and rejoin with spaces, so that a rule cannot inject another line.
     let mut rules: Vec<&str> = user.spec.rules.split_whitespace().collect();
     for rule in &rules {
         if !keeps_to(prefix, rule).ok_or(NotReady::NoRule)? {
@@ -31,7 +32,8 @@ pub fn rules(cluster: &KeyValueCluster, user: &KeyValueUser) -> Result<String, N
     Ok(rules.join(" "))
 }
 
-/// What keys and channels of users of a namespace have to begin with; `None`: the cluster does not let them in.
+/// Returns the required prefix of keys and channels for a namespace's users, or `None` if the cluster does not admit the
+/// namespace.
 fn key_prefix<'a>(cluster: &'a KeyValueCluster, namespace: &str) -> Option<&'a str> {
     if cluster.namespace().as_deref() == Some(namespace) {
         return Some("");
@@ -40,8 +42,8 @@ fn key_prefix<'a>(cluster: &'a KeyValueCluster, namespace: &str) -> Option<&'a s
     allowed.find(|allowed| allowed.name == namespace).map(|allowed| allowed.key_prefix.as_str())
 }
 
-/// Whether a rule is about no keys and channels but those that begin with `prefix`; `None`: it is about something else than keys, channels
-/// and commands, such as a password.
+/// Returns whether a rule grants access only to keys and channels that start with `prefix`. Returns `None` for a rule that is not
+/// about keys, channels or commands, such as a password.
 fn keeps_to(prefix: &str, rule: &str) -> Option<bool> {
     let pattern = match (rule.to_ascii_lowercase().as_str(), rule.chars().next()?) {
         ("allkeys" | "allchannels", _) => "",
@@ -53,7 +55,8 @@ fn keeps_to(prefix: &str, rule: &str) -> Option<bool> {
     Some(pattern.starts_with(prefix))
 }
 
-/// The line. `set_at`: since when the user has this password. `before`: the line that nodes have had until now.
+/// Builds a user's ACL line. `set_at` is when the password was set. `before` is the line that nodes currently have, whose
+/// password stays valid during the overlap.
 #[must_use]
 pub fn line(
     user: &KeyValueUser,
@@ -73,7 +76,7 @@ pub fn line(
     }
 }
 
-/// The line that nodes have, with other rules.
+/// Returns the ACL line `before` with its rules replaced.
 #[must_use]
 pub fn with_rules(before: &str, rules: &str) -> String {
     let words = || before.split(' ');
@@ -81,17 +84,17 @@ pub fn with_rules(before: &str, rules: &str) -> String {
     format!("user {} on {rules} {}", words().nth(1).unwrap_or_default(), hashes.join(" "))
 }
 
-/// The rules of a line.
+/// Returns the rules of an ACL line.
 pub(super) fn rules_of(line: &str) -> impl Iterator<Item = &str> {
     line.split(' ').skip(3).filter(|word| !word.starts_with('#'))
 }
 
-/// The namespace of a line's user.
+/// Returns the namespace of the user in an ACL line.
 pub(super) fn namespace_of(line: &str) -> &str {
     line.split([' ', '.']).nth(1).unwrap_or_default()
 }
 
-/// Whether the cluster still lets a user in with the line that nodes have.
+/// Returns whether the cluster's current spec still permits an existing ACL line.
 #[must_use]
 pub fn is_let_in(cluster: &KeyValueCluster, line: &str) -> bool {
     key_prefix(cluster, namespace_of(line)).is_some_and(|prefix| {
@@ -100,7 +103,7 @@ pub fn is_let_in(cluster: &KeyValueCluster, line: &str) -> bool {
     })
 }
 
-/// Whether two lines give a user the same rights by the same password, whatever else was its password before.
+/// Returns whether two ACL lines have the same rules and current password, ignoring the previous password.
 #[must_use]
 pub fn is_same(one: &str, other: &str) -> bool {
     let current = |line: &str| line.split(" #").take(2).map(str::to_owned).collect::<Vec<_>>();

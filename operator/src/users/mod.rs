@@ -1,7 +1,8 @@
-//! `KeyValueUser`s: each gets its Secret, the nodes of its cluster are told, and its status says whether it works.
+//! Reconciles `KeyValueUser`s: creates each user's Secret, writes the nodes' users file, and reports in the status whether the
+//! user is active.
 //!
-//! What nodes are told is made anew from all users that there are. So nothing has to be done when one is deleted: no finalizer can hold that
-//! up, and none stays in a cluster.
+//! The file is rebuilt from all existing users each time. Deleting a user therefore needs no finalizer that could block it, and
+//! leaves nothing behind in the cluster.
 
 pub mod line;
 mod quota;

@@ -1,10 +1,10 @@
-//! Divides the nodes' file of users among namespaces. Pure.
+//! Divides the space in the nodes' users file among namespaces. Performs no I/O.
 //!
-//! Half of the file is reserved, in equal shares, for the namespaces that the cluster admits. What a namespace needs beyond its share comes
-//! from the other half, a common pool. Only growth is refused, so a user in force never loses its line to another.
+//! Half of the file is reserved, in equal shares, for the namespaces that the cluster admits. The other half is a common pool for
+//! namespaces that exceed their share. Only growth is rejected, so an active user is never displaced by another.
 //!
-//! A restriction, such as `-del`, lengthens the rules, and refusing it would leave the user with permissions that its owner has revoked. So
-//! small changes of users in force may use a reserve beyond the pool.
+//! A restriction such as `-del` lengthens the rules, and rejecting it would leave the user with permissions that its owner has
+//! revoked. Small changes to active users may therefore use a reserve beyond the pool.
 
 use super::line::namespace_of;
 use crate::crd::KeyValueCluster;
@@ -13,29 +13,30 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Size of the reserved half, and of the pool, in bytes. Both together hold more than a thousand users.
 const HALF_BYTES: usize = 128 << 10;
-/// Shares shrink when namespaces are added, while users in force stay. Even then the file, without the reserve, does not grow beyond this, in bytes: it is in the
-/// Secret with the nodes' credentials, which is limited to 1 MiB.
+/// Maximum size of the file without the reserve, in bytes. Adding namespaces shrinks the shares but removes no active users, so
+/// the file can exceed both halves. It must still fit in the nodes' Secret, which is limited to 1 MiB.
 const FILE_BYTES_MAX: usize = 3 * HALF_BYTES;
-/// Size of the reserve, and the growth of a line that may use it, in bytes.
+/// Size of the reserve, and the maximum growth of a line that may use it, in bytes.
 const RESERVE_BYTES: usize = 64 << 10;
 const SMALL_CHANGE_BYTES: usize = 256;
 
-/// The lines of the file, and what each namespace uses of it.
+/// The lines of the users file, and the space that each namespace uses.
 pub(super) struct UserFile {
     share_bytes: usize,
-    /// By login.
+    /// ACL lines, by login.
     lines: BTreeMap<String, String>,
-    /// By namespace.
+    /// Used space, by namespace.
     used_bytes: BTreeMap<String, usize>,
 }
 
-/// What a line counts as. The previous password is free, so that a password can always be changed.
+/// Returns the size that a line counts toward the quota. The previous password is excluded, so that a password can always be
+/// rotated.
 pub(super) fn size(line: &str) -> usize {
     line.match_indices(" #").nth(1).map_or(line.len(), |(end, _)| end) + 1
 }
 
 impl UserFile {
-    /// An empty file.
+    /// Creates an empty file.
     pub(super) fn new(cluster: &KeyValueCluster) -> Self {
         let admitted = cluster.spec.auth.iter().flat_map(|auth| &auth.namespaces).map(|other| other.name.clone());
         let namespaces: BTreeSet<String> = admitted.chain([cluster.namespace().unwrap_or_default()]).collect();
@@ -49,7 +50,7 @@ impl UserFile {
         *used -= self.lines.insert(login.to_owned(), line).map_or(0, |before| size(&before));
     }
 
-    /// Sets a user's line if its namespace has room for it. Returns whether it had.
+    /// Sets a user's line if it fits in the namespace's quota, and returns whether it did.
     pub(super) fn grow(&mut self, login: &str, line: String) -> bool {
         let growth = size(&line).saturating_sub(self.lines.get(login).map_or(0, |before| size(before)));
         let used = self.used_bytes.get(namespace_of(&line)).copied().unwrap_or(0);

@@ -1,4 +1,4 @@
-//! One look at the users of a cluster.
+//! One reconciliation of a cluster's users.
 
 use super::line::{is_let_in, is_same, line, namespace_of, rules, rules_of, with_rules};
 use super::quota::{UserFile, size};
@@ -16,36 +16,36 @@ use kube::{Api, Client, Resource, ResourceExt};
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The annotation of pods that names the file which was written last.
+/// The pod annotation with the hash of the latest users file.
 const USERS: &str = "annulus.dev/users";
 
-/// See the module.
+/// The inputs for one reconciliation of a cluster's users.
 pub(crate) struct Round<'a> {
     pub client: &'a Client,
     pub cluster: &'a KeyValueCluster,
-    /// What its nodes say.
+    /// The users that the nodes report having loaded.
     pub in_force: InForce,
-    /// Namespaces of which the users are not known now.
+    /// Namespaces whose users could not be listed.
     pub unread: &'a BTreeSet<&'a str>,
     pub now: Timestamp,
 }
 
-/// What came of it.
+/// The result of reconciling a cluster's users.
 #[derive(Default)]
 pub(crate) struct Found {
-    /// Users, and whether they work. Of those that are missing here nothing new is known.
+    /// Each user with its readiness. Users that are not listed keep their status.
     pub verdicts: Vec<(KeyValueUser, Result<(), NotReady>)>,
-    /// Whether nodes have yet to use what they were told.
+    /// Whether some nodes have not loaded the current file yet.
     pub waits: bool,
 }
 
 impl Round<'_> {
-    /// Makes sure that the users have their Secrets, and that nodes are told of them and of no others.
+    /// Ensures that each user has its Secret, and that the nodes' file contains exactly these users.
     pub async fn look_after(&self, users: Vec<KeyValueUser>) -> Result<Found, kube::Error> {
         let api = self.secrets(self.cluster);
         let peers = api.get_opt(&build::peers_secret_name(&self.cluster.name_any())).await?;
         let Some(mut peers) = peers.filter(|peers| ownership::controls(self.cluster, peers.meta())) else {
-            // The cluster is being made.
+            // The cluster is still being created.
             let waits = !users.is_empty();
             return Ok(Found {
                 verdicts: users.into_iter().map(|user| (user, Err(NotReady::Pending))).collect(),
@@ -68,7 +68,7 @@ impl Round<'_> {
             let verdict = match why {
                 Some(why) => Err(why),
                 None if !waits => self.in_force.verdict(&user),
-                // Nodes have yet to hear of others.
+                // Nodes have not loaded the new file yet, but only other users have changed, so keep this user's status.
                 None if is_same && is_reported(&user) => return None,
                 None => Err(NotReady::Pending),
             };
@@ -77,8 +77,8 @@ impl Round<'_> {
         Ok(Found { verdicts: told.into_iter().filter_map(verdict).collect(), waits })
     }
 
-    /// Builds the nodes' file. `before`: its present lines, by login. Also returns each user with the reason why it does not work, and whether
-    /// its line is unchanged.
+    /// Builds the nodes' file. `before` holds its current lines, by login. Also returns, for each user, why it is not ready and
+    /// whether its line is unchanged.
     async fn file(
         &self,
         users: Vec<KeyValueUser>,
@@ -99,7 +99,7 @@ impl Round<'_> {
             let is_same = line.as_ref().is_ok_and(|line| before.is_some_and(|before| is_same(before, line)));
             let (line, why) = match line {
                 Ok(line) => (Some(line), None),
-                // Its Secret may be in order again soon. Until then the password from before works.
+                // The failure to access the Secret may be transient, so keep the existing password valid.
                 Err(why @ NotReady::Failed { .. }) => {
                     let rules = rules(self.cluster, &user).ok();
                     (before.zip(rules).map(|(before, rules)| with_rules(before, &rules)), Some(why))
@@ -109,7 +109,7 @@ impl Round<'_> {
             match (line, before) {
                 (Some(line), Some(before)) if size(&line) <= size(before) => file.set(&login, line),
                 (Some(line), before) => {
-                    // If the new rules do not fit, those in force stay, with the present password.
+                    // Keep the active rules, with the current password, in case the new rules do not fit.
                     if let Some(before) = before.filter(|before| is_let_in(self.cluster, before)) {
                         file.set(&login, with_rules(&line, &rules_of(before).collect::<Vec<_>>().join(" ")));
                     }
@@ -119,7 +119,7 @@ impl Round<'_> {
             }
             told.push((user, why, is_same));
         }
-        // Only now, when all users in force have their lines.
+        // Apply growth last, after all active users have their lines.
         for (index, login, line) in growing {
             if !file.grow(&login, line) {
                 told[index].1.get_or_insert(NotReady::TooMany);
@@ -128,14 +128,14 @@ impl Round<'_> {
         (file.into_text(), told)
     }
 
-    /// Makes sure that a user has its Secret, and returns what nodes are told of it.
+    /// Ensures that a user has its Secret, and returns its ACL line.
     async fn line(
         &self,
         user: &KeyValueUser,
         authorities: &str,
         before: Option<&String>,
     ) -> Result<String, NotReady> {
-        // A finalizer may hold the object for any length of time.
+        // Revoke the user as soon as its deletion starts, because a finalizer may retain the object indefinitely.
         if user.metadata.deletion_timestamp.is_some() {
             return Err(NotReady::Terminating);
         }
@@ -146,7 +146,7 @@ impl Round<'_> {
         let is_controlled = |found: &Secret| ownership::controls(user, found.meta());
         if let Some(found) = found.as_ref().filter(|found| !is_controlled(found) && !is_orphan_of(user, found)) {
             let foreign = ownership::foreign(user, "Secret", found.meta());
-            // Kubernetes removes that of an earlier user of this name.
+            // The Secret of a deleted user with the same name will be garbage-collected.
             return Err(if foreign.leaves {
                 NotReady::Pending
             } else {
@@ -159,7 +159,7 @@ impl Round<'_> {
         let password = password.unwrap_or_else(new_password);
         let mut wanted = build::key_value_user_secret(self.cluster, user, &password, authorities);
         if let Some(found) = &found {
-            // Labels and annotations that others have added stay.
+            // Preserve labels and annotations that others have added.
             wanted = Secret { data: wanted.data, ..found.clone() };
             if !is_controlled(found) {
                 wanted.owner_references_mut().extend(user.controller_owner_ref(&()));
@@ -169,13 +169,13 @@ impl Round<'_> {
             store(&api, &wanted).await.map_err(failed)?;
         }
         let set_at = found.and_then(|found| found.creation_timestamp()).map_or(self.now, |time| time.0);
-        // Of a user that is new, the line is that of an earlier one of its name.
+        // For a new user, `before` belongs to a deleted user with the same name, whose password must not stay valid.
         let is_known = user.status.as_ref().is_some_and(|status| status.secret_name.is_some());
         Ok(line(user, &rules, &password, set_at, before.filter(|_| is_known).map(String::as_str), self.now))
     }
 
-    /// Has the file come to the nodes within seconds: kubelets bring a pod what its Secrets hold when the pod changes, and otherwise every
-    /// minute or so, which is why no error matters.
+    /// Annotates the pods, so that they receive the new file within seconds. The kubelet refreshes a pod's Secret volumes when
+    /// the pod changes, and otherwise about once a minute, so errors can be ignored.
     async fn refresh_pods(&self, file: &str) {
         let pods: Api<Pod> = Api::namespaced(self.client.clone(), &self.cluster.namespace().unwrap_or_default());
         let of_cluster = ListParams::default().labels(&build::selector_text(&self.cluster.name_any()));
@@ -188,25 +188,25 @@ impl Round<'_> {
         }
     }
 
-    /// Those in the namespace of an object.
+    /// Returns the API for Secrets in the namespace of `beside`.
     fn secrets(&self, beside: &impl ResourceExt) -> Api<Secret> {
         Api::namespaced(self.client.clone(), &beside.namespace().unwrap_or_default())
     }
 }
 
-/// Whether the operator wrote a Secret for this login and it has lost its owner, as in a restore from a backup.
+/// Returns whether the operator wrote a Secret for this login and it has lost its owner, as after a restore from a backup.
 fn is_orphan_of(user: &KeyValueUser, secret: &Secret) -> bool {
     ownership::is_orphan(secret.meta())
         && secret.metadata.deletion_timestamp.is_none()
         && text(secret, "user") == build::login(user)
 }
 
-/// Whether the status of a user is about its present spec.
+/// Returns whether a user's status reflects its current spec.
 fn is_reported(user: &KeyValueUser) -> bool {
     user.status.as_ref().is_some_and(|status| status.observed_generation == user.metadata.generation)
 }
 
-/// What a Secret has under a key.
+/// Returns an entry of a Secret as a string, which is empty if the entry is missing.
 fn text(secret: &Secret, key: &str) -> String {
     let value = secret.data.as_ref().and_then(|data| data.get(key));
     value.map(|value| String::from_utf8_lossy(&value.0).into_owned()).unwrap_or_default()

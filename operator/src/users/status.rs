@@ -1,4 +1,4 @@
-//! Whether a `KeyValueUser` works, and if not, why. Pure.
+//! Computes the status of a `KeyValueUser`. Performs no I/O.
 
 use crate::build::{key_value_user_secret_name, login};
 use crate::crd::{KeyValueUser, KeyValueUserStatus};
@@ -8,73 +8,74 @@ use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 use std::collections::BTreeMap;
 
-/// Why a user does not work, and what to do about it.
+/// Why a user is not ready. The message says how to fix it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NotReady {
-    /// It names no cluster of its own namespace.
+    /// The cluster does not exist in the user's own namespace.
     #[error("there is no KeyValueCluster {0} in this namespace; create it, or correct spec.cluster")]
     NoCluster(String),
-    /// The same of another namespace, or the cluster does not let it in. Which of both is not told to those who may not use the cluster.
+    /// The cluster is in another namespace, and either does not exist or does not admit the user. The two cases are not
+    /// distinguished, so that unauthorized users cannot probe for clusters.
     #[error(
         "no KeyValueCluster {cluster} lets in users of namespace {namespace}; correct spec.cluster, or have {namespace} added to spec.auth.namespaces of the cluster"
     )]
     NotAllowed {
-        /// Namespace and name.
+        /// Namespace and name of the cluster.
         cluster: String,
-        /// Of the user.
+        /// Namespace of the user.
         namespace: String,
     },
-    /// It has a rule about passwords or the like.
+    /// A rule is not about keys, channels or commands. For example, it sets a password.
     #[error(
         "spec.rules must hold nothing but rules about keys, channels and commands; remove others, for the operator sets the password"
     )]
     NoRule,
-    /// The cluster lets users of this namespace use other keys.
+    /// A rule grants access outside the namespace's key prefix.
     #[error(
         "users of this namespace may only use keys and channels that begin with {prefix}, and spec.rules has {rule}; correct it, or have spec.auth.namespaces of the cluster changed"
     )]
     Prefix {
-        /// Of `spec.rules`.
+        /// The offending rule in `spec.rules`.
         rule: String,
-        /// Of the cluster.
+        /// The prefix that the cluster requires.
         prefix: String,
     },
-    /// Nodes do not know one of its rules, or have another user of its name.
+    /// Nodes do not recognize one of the rules, or already have another user with this name.
     #[error("nodes refuse the user: {0}; until that is corrected, it has fewer rights, or none")]
     ByNodes(String),
-    /// Its Secret has the name of another one.
+    /// The name of the user's Secret is taken by an unrelated Secret.
     #[error(
         "the user needs the name of Secret {secret}, which {whose}; it was left as it is. Delete it if nobody needs it, or choose another name for the user"
     )]
     Foreign {
-        /// Its name.
+        /// Name of the Secret.
         secret: String,
-        /// Whose it is, as a clause.
+        /// Describes its owner, as a clause.
         whose: String,
     },
-    /// The API server refused or did not answer.
+    /// Reading or writing the user's Secret failed.
     #[error("Secret {secret} cannot be read or written, which is tried again: {why}")]
     Failed {
-        /// Its name.
+        /// Name of the Secret.
         secret: String,
-        /// What the API server says.
+        /// The API server's error message.
         why: String,
     },
-    /// Its namespace has no room for its rules.
+    /// The rules exceed the namespace's quota.
     #[error(
         "the rules of this namespace's users exceed its share of the cluster; delete users or shorten their rules. Until then, the user keeps the rules that were in force, if any"
     )]
     TooMany,
-    /// It is being deleted.
+    /// The user is being deleted.
     #[error("the user is being deleted, and nodes revoke it within two minutes")]
     Terminating,
-    /// Nodes do not use it yet.
+    /// Nodes have not loaded the user yet.
     #[error("nodes let it in within two minutes, once all of them are of a release that knows KeyValueUsers")]
     Pending,
 }
 
 impl NotReady {
-    /// Of a user whose cluster there is not, for all that it may know.
+    /// Returns the error for a user whose cluster does not exist, or whose namespace the cluster does not admit.
     #[must_use]
     pub fn missing(user: &KeyValueUser) -> Self {
         let (cluster, own) = (&user.spec.cluster, user.namespace().unwrap_or_default());
@@ -86,7 +87,7 @@ impl NotReady {
         }
     }
 
-    /// One word for the condition.
+    /// Returns the reason code for the status condition.
     #[must_use]
     pub fn code(&self) -> &'static str {
         match self {
@@ -103,17 +104,17 @@ impl NotReady {
     }
 }
 
-/// What the nodes of a cluster say of the users that they were given.
+/// The nodes' report of which users they have loaded.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct InForce {
-    /// The file that all nodes which answer use, by its SHA-256; `None`: they use several, or none answers.
+    /// SHA-256 of the file that all responding nodes use, or `None` if they differ or none responds.
     pub file: Option<String>,
-    /// What they refuse, by login.
+    /// The error for each user that nodes reject, by login.
     pub refused: BTreeMap<String, String>,
 }
 
 impl InForce {
-    /// By their own word.
+    /// Collects the report from the nodes' statuses.
     #[must_use]
     pub fn of(observed: &Observed) -> Self {
         let statuses = || observed.pods.iter().filter_map(Pod::answer).map(|answer| &answer.status);
@@ -124,13 +125,13 @@ impl InForce {
         }
     }
 
-    /// Whether a user works that is in the file which nodes use.
+    /// Returns whether nodes accept a user that is in their current file.
     pub(super) fn verdict(&self, user: &KeyValueUser) -> Result<(), NotReady> {
         self.refused.get(&login(user)).map_or(Ok(()), |why| Err(NotReady::ByNodes(why.clone())))
     }
 }
 
-/// The status of a user.
+/// Builds the status of a user.
 #[must_use]
 pub fn status(user: &KeyValueUser, why: Option<&NotReady>, now: Timestamp) -> KeyValueUserStatus {
     let status = if why.is_none() { "True" } else { "False" };

@@ -1,4 +1,4 @@
-//! How far a Job is, in a sentence: by what Kubernetes says of it and of its newest pod, and by what the program in there has told. Pure.
+//! Derives the status of a Job from its Kubernetes status, its newest pod, and that pod's own report. Performs no I/O.
 
 use crate::crd::{JobPhase, JobStatus};
 use crate::validate::NODE_CONTAINER;
@@ -7,15 +7,15 @@ use k8s_openapi::api::core::v1::{ContainerStateTerminated, Pod, PodCondition, Po
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use kube::ResourceExt;
 
-/// Most of what is told of a Job, in characters.
+/// Maximum length of a Job's status message, in characters.
 const MESSAGE_LENGTH_MAX: usize = 1000;
-/// How long after its time a pod that has to end may still be there. Then its host is taken for lost. Kubernetes waits for it forever, and
-/// makes no other pod.
+/// A pod's host is considered lost if the pod still exists this long after its deletion deadline. Kubernetes would wait for the
+/// pod forever, without creating a replacement.
 const LOST_AFTER: SignedDuration = SignedDuration::from_mins(5);
-/// Exit codes above it are signals that have ended the program.
+/// An exit code above this value means that a signal killed the process.
 const SIGNALS: i32 = 128;
 
-/// How far a Job is. `told`: by its pod, just now.
+/// Returns the status of a Job. `told` is the progress that its pod has just reported.
 pub(super) fn status(job: &Job, pod: Option<&Pod>, told: Option<JobStatus>, now: Timestamp) -> JobStatus {
     let found = job.status.clone().unwrap_or_default();
     let condition = |type_: &str| {
@@ -35,7 +35,7 @@ pub(super) fn status(job: &Job, pod: Option<&Pod>, told: Option<JobStatus>, now:
             (JobPhase::Failed, Some(why_failed(failed, pod, said)), failed.last_transition_time.clone())
         }
         (None, Some(pod), _) if is_lost(pod, now) => (JobPhase::Waiting, Some(lost(pod)), None),
-        // Kubernetes has yet to notice that it is done.
+        // The container has succeeded, but Kubernetes has not marked the Job as complete yet.
         (None, _, Some(ended)) if ended.exit_code == 0 => (told.phase, said, None),
         (None, Some(pod), Some(ended)) => {
             let why = said.unwrap_or_else(|| why_ended(pod, ended));
@@ -51,7 +51,7 @@ pub(super) fn status(job: &Job, pod: Option<&Pod>, told: Option<JobStatus>, now:
         message: message.map(|message| message.chars().take(MESSAGE_LENGTH_MAX).collect()),
         started_at: found.start_time.or_else(|| job.metadata.creation_timestamp.clone()),
         finished_at,
-        // Programs of earlier versions tell a total also if they do not know it.
+        // Older releases report a total even if they do not know it, so drop implausible values.
         keys_total: told.keys_total.filter(|total| *total > 0 && *total >= told.keys.unwrap_or(0)),
         ..told
     }
@@ -61,13 +61,13 @@ fn phase(pod: &Pod) -> Option<&str> {
     pod.status.as_ref()?.phase.as_deref()
 }
 
-/// Whether a pod runs on, or may, though it has had to end long ago.
+/// Returns whether a pod may still be running long after its deletion deadline.
 pub(super) fn is_lost(pod: &Pod, now: Timestamp) -> bool {
     let due = pod.metadata.deletion_timestamp.as_ref();
     !has_ended(pod) && due.is_some_and(|due| now.duration_since(due.0) > LOST_AFTER)
 }
 
-/// Whether nothing of a pod runs any more.
+/// Returns whether all containers of a pod have terminated.
 pub(super) fn has_ended(pod: &Pod) -> bool {
     matches!(phase(pod), Some("Succeeded" | "Failed"))
 }
@@ -80,7 +80,7 @@ fn lost(pod: &Pod) -> String {
     )
 }
 
-/// The result that the program writes at its end: the last line of what its pod has left. Other lines are of its log.
+/// Parses the final result from the last line of the container's termination message. Any other lines are log output.
 fn result(ended: &ContainerStateTerminated) -> Option<JobStatus> {
     let last = ended.message.as_deref()?.trim().lines().next_back()?;
     serde_json::from_str(last).ok().filter(|result: &JobStatus| result.phase.is_final())
@@ -101,7 +101,7 @@ fn why_failed(failed: &JobCondition, pod: Option<&Pod>, said: Option<String>) ->
     said.or_else(in_short).or_else(of_pod).unwrap_or_else(of_job)
 }
 
-/// Why the program in a pod has ended without a word.
+/// Explains why a container exited without reporting a result.
 fn why_ended(pod: &Pod, ended: &ContainerStateTerminated) -> String {
     let is_disrupted =
         |condition: &&PodCondition| condition.type_ == "DisruptionTarget" && condition.status == "True";
@@ -126,7 +126,7 @@ fn why_ended(pod: &Pod, ended: &ContainerStateTerminated) -> String {
     }
 }
 
-/// Why a pod does not run yet, as far as Kubernetes says.
+/// Explains why a pod is not running yet, based on its status.
 fn why_not_started(pod: Option<&Pod>) -> String {
     let Some(status) = pod.and_then(|pod| pod.status.as_ref()) else { return "it has no pod yet".to_owned() };
     let mut containers = status.container_statuses.iter().flatten();
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn a_program_that_is_done_has_not_failed_before_kubernetes_says_so() {
+    fn successful_exit_is_not_reported_as_failure_before_job_completes() {
         let report = r#"{"phase":"Succeeded","name":"one","keys":7,"keysTotal":0,"message":""}"#;
         let ended =
             json!({"exitCode": 0, "finishedAt": "2026-01-02T03:04:05Z", "message": format!("a line\n{report}")});
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn why_a_program_has_ended_is_told_in_a_sentence() {
+    fn pod_failure_is_summarized_in_the_message() {
         let log = "2026-01-02T03:04:05Z INFO making a backup\n{\"message\": \"an unrelated line\"}";
         for (terminated, expected) in [
             (json!({"exitCode": 137, "message": log}), "its pod was killed (signal 9)"),
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_that_does_not_end_is_on_a_lost_host() {
+    fn pod_stuck_terminating_is_reported_as_on_a_lost_host() {
         let mut pod = pod("Running", &json!(null));
         for (due, expected) in [("2026-01-02T03:26:00Z", false), ("2026-01-02T03:24:00Z", true)] {
             pod["metadata"]["deletionTimestamp"] = json!(due);
