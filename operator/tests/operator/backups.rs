@@ -1,4 +1,4 @@
-//! Backups and restores as time passes: each is made once, and what the status says of them.
+//! Tests backups and restores across reconciliations: each runs once, and the status reports it.
 
 use annulus_operator::build::{Defaults, Purpose, REQUEST, build, clients_wait, knows_loss};
 use annulus_operator::crd::{
@@ -41,7 +41,7 @@ pub fn job(cluster: &KeyValueCluster, purpose: Purpose) -> Job {
     Asked::of(cluster, &defaults()).jobs[&purpose].clone()
 }
 
-/// A world of Jobs: what is planned is done, and pods end as they are told to.
+/// A simulation of Jobs: plans are applied in memory, and the test decides how each Job finishes.
 pub struct World {
     pub cluster: KeyValueCluster,
     pub seen: SeenJobs,
@@ -63,7 +63,7 @@ impl World {
         self.cluster.status.get_or_insert_default()
     }
 
-    /// One round, by an operator that knows nothing but what there is.
+    /// Runs one reconciliation, without any state other than the objects.
     pub fn round(&mut self) -> JobPlan {
         self.second += 1;
         if !may_have_jobs(&self.cluster) {
@@ -93,7 +93,7 @@ impl World {
         plan
     }
 
-    /// All that runs ends now.
+    /// Finishes all running Jobs with this phase and message.
     pub fn end(&mut self, phase: JobPhase, message: &str) {
         self.second += 1;
         let now = Some(Time(at(self.second)));
@@ -114,7 +114,7 @@ impl World {
 }
 
 #[test]
-fn a_new_name_makes_one_backup_whatever_becomes_of_its_job() {
+fn new_backup_name_triggers_one_backup_even_if_its_job_is_deleted() {
     let mut world = World::with_ring(&json!({"backup": {"to": "s3://backups/demo", "now": "one"}}));
     assert_eq!(world.round().create.len(), 1);
     assert_eq!(world.round().create.len(), 0, "it runs");
@@ -144,7 +144,7 @@ fn a_new_name_makes_one_backup_whatever_becomes_of_its_job() {
 }
 
 #[test]
-fn the_schedule_tells_when_the_next_good_one_is_due() {
+fn due_time_advances_only_after_a_successful_backup() {
     let spec = json!({"backup": {"to": "s3://backups/demo", "schedule": "0 * * * *"}});
     let mut world = World::with_ring(&spec);
     assert!(world.round().cron_job.is_some());
@@ -176,7 +176,7 @@ fn the_schedule_tells_when_the_next_good_one_is_due() {
 }
 
 #[test]
-fn no_backup_is_due_while_clients_wait_for_a_restore() {
+fn no_backup_is_due_during_the_initial_restore() {
     let mut world = World::new(&json!({
         "backup": {"to": "s3://backups/demo", "schedule": "0 * * * *"}, "restore": {"from": "redis://old"},
     }));
@@ -187,7 +187,7 @@ fn no_backup_is_due_while_clients_wait_for_a_restore() {
         world.status().backup.as_ref().unwrap().due.as_ref().map(|due| due.0)
     };
     assert_eq!(due(&mut world), None);
-    // It takes a day.
+    // The restore takes a day.
     world.second += 24 * 3600;
     assert_eq!(due(&mut world), None);
     world.end(JobPhase::Succeeded, "");
@@ -196,7 +196,7 @@ fn no_backup_is_due_while_clients_wait_for_a_restore() {
 }
 
 #[test]
-fn clients_wait_until_a_new_cluster_is_restored() {
+fn clients_are_blocked_until_the_initial_restore_completes() {
     let mut world = World::new(&json!({"restore": {"from": "s3://backups/demo/latest"}}));
     assert!(clients_wait(&world.cluster));
     assert_eq!(world.round().create.len(), 0, "there is nothing to restore into");
@@ -209,16 +209,16 @@ fn clients_wait_until_a_new_cluster_is_restored() {
     world.round();
     assert!(!clients_wait(&world.cluster) && !may_have_jobs(&world.cluster));
 
-    // It stays in the manifest, and its Job does not stay.
+    // The restore does not run again if `spec.restore` stays in the manifest and its Job is deleted.
     world.seen.jobs.clear();
     world.cluster.spec.restore.as_mut().unwrap().from = "s3://backups/demo/other".to_owned();
     assert_eq!(world.round().create.len(), 0);
     assert!(!clients_wait(&world.cluster));
 }
 
-/// As when the operator may not read Jobs.
+/// For example, because the operator lacks permission to read Jobs.
 #[test]
-fn clients_wait_also_if_the_restore_cannot_begin() {
+fn clients_are_blocked_even_if_the_restore_cannot_start() {
     let mut world = World::new(&json!({"restore": {"from": "s3://backups/demo/latest"}}));
     let status = JobReport::before(&world.cluster).added_to(KeyValueClusterStatus::default());
     let ring = Some(RingStatus { epoch: 1, partitions: 16, members: 3 });
@@ -226,9 +226,9 @@ fn clients_wait_also_if_the_restore_cannot_begin() {
     assert!(clients_wait(&world.cluster));
 }
 
-/// Neither an outage for those who use it, nor a second beginning.
+/// Adding `spec.restore` must neither cause an outage nor reinitialize the cluster.
 #[test]
-fn a_cluster_that_serves_is_not_closed_for_a_restore() {
+fn restore_does_not_block_clients_of_a_serving_cluster() {
     let mut world = World::with_ring(&json!({"restore": {"from": "s3://backups/demo/latest"}}));
     assert!(!clients_wait(&world.cluster));
     assert_eq!(world.round().create.len(), 1, "the program knows whether the cluster is empty");
@@ -241,7 +241,7 @@ fn a_cluster_that_serves_is_not_closed_for_a_restore() {
 }
 
 #[test]
-fn a_restore_that_failed_is_tried_again_when_it_is_corrected_or_its_job_deleted() {
+fn failed_restore_is_retried_after_spec_fix_or_job_deletion() {
     let mut world = World::new(&json!({"restore": {"from": "s3://backups/dmeo/latest"}}));
     world.status().ring = None;
     world.round();
@@ -263,9 +263,9 @@ fn a_restore_that_failed_is_tried_again_when_it_is_corrected_or_its_job_deleted(
     assert!(!clients_wait(&world.cluster) && world.status().restore.is_none());
 }
 
-/// Both would write into the cluster.
+/// Otherwise both would write to the cluster concurrently.
 #[test]
-fn a_restore_begins_once_the_pod_of_the_earlier_one_has_ended() {
+fn restore_waits_for_the_pod_of_the_previous_restore() {
     let mut world = World::new(&json!({"restore": {"from": "s3://backups/demo/damaged"}}));
     world.round();
     world.status().ring = Some(RingStatus { epoch: 1, partitions: 16, members: 3 });
@@ -283,7 +283,7 @@ fn a_restore_begins_once_the_pod_of_the_earlier_one_has_ended() {
 }
 
 #[test]
-fn a_restore_may_begin_anew_only_while_clients_wait() {
+fn restore_may_delete_existing_keys_only_while_clients_are_blocked() {
     let anew = |cluster: &KeyValueCluster, purpose| {
         let template = job(cluster, purpose).spec.unwrap().template.spec.unwrap();
         let mut env = template.containers[0].env.clone().unwrap().into_iter();
@@ -297,9 +297,9 @@ fn a_restore_may_begin_anew_only_while_clients_wait() {
     assert!(!anew(&world.cluster, Purpose::Restore), "it has served before");
 }
 
-/// Kubernetes waits for such a pod forever, and its Job for the pod, and the schedule for the Job.
+/// Otherwise Kubernetes would wait forever for the pod, which would block its Job and all later scheduled backups.
 #[test]
-fn a_backup_on_a_lost_host_is_given_up() {
+fn backup_on_a_lost_host_is_aborted() {
     let mut world = World::with_ring(&json!({"backup": {"to": "s3://backups/demo", "now": "one"}}));
     world.round();
     world.seen.jobs.push(SeenJob {
@@ -315,7 +315,7 @@ fn a_backup_on_a_lost_host_is_given_up() {
     assert!(backup.running.is_none());
     assert!(backup.last_failure.unwrap().message.unwrap().contains("the host of its pod"));
 
-    // Two restores would write into the same cluster.
+    // A restore is not aborted, because its pod and its replacement could write to the cluster concurrently.
     let mut world = World::new(&json!({"restore": {"from": "s3://backups/demo/latest"}}));
     world.round();
     world.status().ring = Some(RingStatus { epoch: 1, partitions: 16, members: 3 });
@@ -324,9 +324,9 @@ fn a_backup_on_a_lost_host_is_given_up() {
     assert_eq!(world.round().delete.len(), 0);
 }
 
-/// What is left of the data would pass for all of it.
+/// Otherwise a backup of the remaining data would look complete.
 #[test]
-fn backups_after_a_loss_say_so_and_the_last_one_before_stays_known() {
+fn backups_after_data_loss_are_marked_and_last_good_one_is_remembered() {
     let mut world = World::with_ring(&json!({
         "backup": {"to": "s3://backups/demo", "schedule": "0 3 * * *", "now": "whole", "keep": 2, "keepDays": 30},
     }));
@@ -360,21 +360,21 @@ fn backups_after_a_loss_say_so_and_the_last_one_before_stays_known() {
     world.end(JobPhase::Succeeded, "");
     let rest = world.seen.jobs.last_mut().unwrap();
     (rest.status.name, rest.status.after_loss) = (Some("rest".to_owned()), true);
-    // The status is written with each round, and keeps what it says of the loss.
+    // Each reconciliation rewrites the status, which must keep the last backup from before the loss.
     for _ in 0..2 {
         world.round();
         lost(&mut world);
         assert_eq!(world.cluster.last_backup().unwrap().name.as_deref(), Some("whole"));
     }
 
-    // The status says what is lost until the next round, but a backup that is asked for at once is whole.
+    // The status reports a confirmed loss until the next reconciliation, but a backup requested right away is not marked.
     world.cluster.annotations_mut().insert("annulus.dev/give-up".to_owned(), UID.to_owned());
     assert!(!knows_loss(&now(&mut world, "whole-again").create[0]));
 }
 
-/// Its status names no backup from before, and those that it has made since are not marked.
+/// An earlier release neither records the last backup before a loss nor marks later backups.
 #[test]
-fn what_an_earlier_release_has_made_after_a_loss_is_not_from_before() {
+fn unmarked_backup_after_data_loss_is_not_taken_for_the_last_good_one() {
     for (second, expected) in [(99, Some("unmarked")), (101, None)] {
         let mut world = World::with_ring(&json!({"backup": {"to": "s3://backups/demo"}}));
         let (name, finished_at) = (Some("unmarked".to_owned()), Some(Time(at(second))));
@@ -385,7 +385,7 @@ fn what_an_earlier_release_has_made_after_a_loss_is_not_from_before() {
     }
 }
 
-/// Has the status say so since second 100.
+/// Makes the status report data loss since second 100.
 fn lose(world: &mut World, lost: LostData) {
     let condition = json!({
         "type": "DataLost", "status": "True", "reason": "", "message": "", "lastTransitionTime": at(100).to_string(),
@@ -395,7 +395,7 @@ fn lose(world: &mut World, lost: LostData) {
 }
 
 #[test]
-fn a_restore_that_failed_waits_for_a_person() {
+fn failed_restore_requires_manual_action() {
     let mut world = World::new(&json!({"restore": {"from": "redis://old"}}));
     world.round();
     world.status().ring = Some(RingStatus { epoch: 1, partitions: 16, members: 3 });
@@ -416,7 +416,7 @@ fn a_restore_that_failed_waits_for_a_person() {
 }
 
 #[test]
-fn a_restore_can_spare_what_the_cluster_has() {
+fn only_missing_restore_keeps_existing_keys() {
     let mut world = World::new(&json!({"restore": {"from": "s3://backups/demo/latest"}}));
     let whole = job(&world.cluster, Purpose::Restore);
     world.cluster.spec.restore.as_mut().unwrap().only_missing = true;
@@ -435,7 +435,7 @@ fn a_restore_can_spare_what_the_cluster_has() {
 }
 
 #[test]
-fn a_request_is_carried_out_once() {
+fn request_is_executed_once() {
     let mut world = World::with_ring(&json!({"backup": {"to": "s3://backups/demo", "secretName": "keys"}}));
     let restore = json!({"from": "before-2.0", "keys": "cart:*"});
     world.ask(&json!({"id": "a", "command": {"restore": restore}}));
@@ -461,7 +461,7 @@ fn a_request_is_carried_out_once() {
 }
 
 #[test]
-fn a_request_that_cannot_be_carried_out_says_why() {
+fn invalid_request_fails_with_a_reason() {
     let mut world = World::with_ring(&json!({}));
     for (command, expected) in [
         (json!({"backup": {}}), "no spec.backup"),
@@ -478,7 +478,7 @@ fn a_request_that_cannot_be_carried_out_says_why() {
 }
 
 #[test]
-fn what_ended_is_told_once() {
+fn finished_job_produces_one_event() {
     let mut world = World::with_ring(&json!({"backup": {"to": "s3://backups/demo", "now": "one"}}));
     world.round();
     let before = JobReport::before(&world.cluster);
@@ -492,7 +492,7 @@ fn what_ended_is_told_once() {
 }
 
 #[test]
-fn what_is_wrong_with_a_spec_is_named() {
+fn invalid_backup_settings_name_the_field() {
     for (spec, expected) in [
         (json!({"backup": {"to": "http://x/y"}}), "spec.backup.to"),
         (json!({"backup": {"to": "s3://x1/y", "schedule": "0 25 * * *"}}), "spec.backup.schedule"),

@@ -1,5 +1,5 @@
-//! The planner in a closed loop with a cluster in memory. Each story is a few plain statements; the last test tells
-//! random ones. What must never happen is asserted by the world at each action.
+//! Runs the planner in a closed loop with an in-memory cluster. Each test is a short scenario, and the last one generates random
+//! scenarios. `World` checks the invariants at each action.
 
 use crate::world::World;
 use annulus_planner::Reason;
@@ -8,7 +8,7 @@ use dynamo::token::PartitionCount;
 use proptest::prelude::*;
 
 #[test]
-fn a_cluster_is_made() {
+fn new_cluster_applies_objects_and_creates_a_ring() {
     let mut world = World::new(3, 1);
     world.settle();
     assert_eq!(world.actions, ["ApplyObjects", "CreateRing"]);
@@ -16,7 +16,7 @@ fn a_cluster_is_made() {
 }
 
 #[test]
-fn three_to_five_and_back() {
+fn scales_from_three_to_five_nodes_and_back() {
     let mut world = World::new(3, 2);
     world.settle();
     world.desired.replicas = 5;
@@ -26,13 +26,13 @@ fn three_to_five_and_back() {
     world.settle();
     assert_eq!(world.pods.len(), 3);
     assert_eq!(world.volumes.len(), 5, "volumes are retained");
-    // The retained volumes come back with their old identities.
+    // The retained volumes return with their old incarnations.
     world.desired.replicas = 5;
     world.settle();
 }
 
 #[test]
-fn volumes_are_deleted_after_a_proven_scale_in_where_asked() {
+fn volumes_are_deleted_after_scale_in_if_configured() {
     let mut world = World::new(5, 3);
     world.desired.delete_on_scale_in = true;
     world.settle();
@@ -43,7 +43,7 @@ fn volumes_are_deleted_after_a_proven_scale_in_where_asked() {
 }
 
 #[test]
-fn a_change_of_mind_while_filling() {
+fn scale_out_can_be_reverted_while_data_is_moving() {
     let mut world = World::new(3, 4);
     world.settle();
     world.desired.replicas = 5;
@@ -59,7 +59,7 @@ fn a_change_of_mind_while_filling() {
 }
 
 #[test]
-fn a_change_of_mind_while_leaving_takes_members_back() {
+fn reverted_scale_in_reinstates_leaving_members() {
     let mut world = World::new(5, 5);
     world.settle();
     world.desired.replicas = 3;
@@ -74,7 +74,7 @@ fn a_change_of_mind_while_leaving_takes_members_back() {
 }
 
 #[test]
-fn the_level_of_the_data_is_raised_once_every_member_can_read_it() {
+fn data_level_is_raised_once_every_member_supports_it() {
     let mut world = World::new(3, 61);
     world.settle();
     assert_eq!(world.ring().unwrap().level, 1);
@@ -93,7 +93,7 @@ fn the_level_of_the_data_is_raised_once_every_member_can_read_it() {
 }
 
 #[test]
-fn a_new_cluster_begins_with_a_level_that_its_nodes_can_read() {
+fn new_cluster_starts_at_a_data_level_that_its_nodes_support() {
     let mut world = World::new(3, 62);
     world.desired.level = Some(2);
     (0..10).for_each(|_| drop(world.tick()));
@@ -105,7 +105,7 @@ fn a_new_cluster_begins_with_a_level_that_its_nodes_can_read() {
 }
 
 #[test]
-fn nodes_of_a_later_release_get_a_ring_that_this_operator_can_read() {
+fn data_level_is_capped_at_the_newest_that_the_operator_supports() {
     let mut world = World::new(3, 63);
     world.tick();
     world.volumes.values_mut().for_each(|volume| volume.node.level = LEVEL_NEWEST + 1);
@@ -124,7 +124,7 @@ fn a_deleted_ring_is_restored_from_the_nodes() {
 }
 
 #[test]
-fn a_ring_deleted_in_the_middle_of_a_move_is_restored() {
+fn ring_deleted_during_a_rebalance_is_restored() {
     let mut world = World::new(3, 7);
     world.settle();
     world.desired.replicas = 5;
@@ -141,7 +141,7 @@ fn a_ring_deleted_in_the_middle_of_a_move_is_restored() {
 }
 
 #[test]
-fn a_silent_member_holds_a_restore_back() {
+fn unresponsive_member_blocks_restoring_the_ring() {
     let mut world = World::new(3, 8);
     world.settle();
     world.config_map = None;
@@ -156,7 +156,7 @@ fn a_silent_member_holds_a_restore_back() {
 }
 
 #[test]
-fn a_silent_leaver_is_never_let_go() {
+fn unresponsive_leaving_member_is_not_removed() {
     let mut world = World::new(5, 9);
     world.settle();
     world.desired.replicas = 3;
@@ -170,7 +170,7 @@ fn a_silent_leaver_is_never_let_go() {
 }
 
 #[test]
-fn a_leaver_that_owes_hints_stays() {
+fn leaving_member_with_undelivered_hints_is_not_removed() {
     let mut world = World::new(4, 10);
     world.settle();
     world.desired.replicas = 3;
@@ -183,7 +183,7 @@ fn a_leaver_that_owes_hints_stays() {
 }
 
 #[test]
-fn a_stateful_set_scaled_by_somebody_is_put_back() {
+fn manual_scaling_of_the_stateful_set_is_reverted() {
     let mut world = World::new(3, 11);
     world.settle();
     world.workload.as_mut().unwrap().replicas = 2;
@@ -196,12 +196,12 @@ fn a_stateful_set_scaled_by_somebody_is_put_back() {
 }
 
 #[test]
-fn a_cluster_made_again_goes_on_with_its_volumes() {
+fn recreated_cluster_adopts_its_volumes() {
     let mut world = World::new(5, 22);
     world.settle();
     let before = world.ring().unwrap().clone();
     world.recreate();
-    // The manifest may still say what was there at first.
+    // The manifest may still have the original number of nodes.
     world.desired.replicas = 3;
     let begun = world.actions.len();
     world.settle();
@@ -215,7 +215,7 @@ fn a_cluster_made_again_goes_on_with_its_volumes() {
 }
 
 #[test]
-fn a_volume_beyond_the_wanted_ones_is_not_told_of_while_nodes_start() {
+fn surplus_volume_needs_no_manual_action_while_nodes_start() {
     let mut world = World::new(4, 39);
     world.settle();
     world.recreate();
@@ -231,7 +231,7 @@ fn a_volume_beyond_the_wanted_ones_is_not_told_of_while_nodes_start() {
 }
 
 #[test]
-fn a_cluster_made_again_in_the_middle_of_a_rebalance_ends_it() {
+fn cluster_recreated_during_a_rebalance_completes_it() {
     let mut world = World::new(3, 23);
     world.settle();
     world.desired.replicas = 5;
@@ -247,7 +247,7 @@ fn a_cluster_made_again_in_the_middle_of_a_rebalance_ends_it() {
 }
 
 #[test]
-fn a_kept_cluster_lacks_one_volume() {
+fn recreated_cluster_tolerates_one_missing_volume() {
     let mut world = World::new(3, 24);
     world.settle();
     world.recreate();
@@ -257,7 +257,7 @@ fn a_kept_cluster_lacks_one_volume() {
 }
 
 #[test]
-fn a_kept_cluster_that_may_lack_writes_waits_for_a_person() {
+fn recreated_cluster_that_may_lack_writes_requires_confirmation() {
     let mut world = World::new(3, 25);
     world.settle();
     let lost = [0, 1].map(|ordinal| world.volumes[&ordinal].node.incarnation);
@@ -277,13 +277,13 @@ fn a_kept_cluster_that_may_lack_writes_waits_for_a_person() {
 }
 
 #[test]
-fn claims_that_found_each_others_volumes_are_sorted_out() {
+fn adoption_handles_volumes_bound_to_different_pods() {
     let mut world = World::new(4, 26);
     world.settle();
     world.recreate();
     let mut volumes: Vec<_> = std::mem::take(&mut world.volumes).into_values().collect();
     volumes.rotate_left(1);
-    // The one that was of the last pod is lost, and another pod gets a fresh one.
+    // The last pod's old volume is lost, and a different pod gets an empty one.
     let lost = volumes.remove(2).node.incarnation;
     world.destroyed.insert(lost);
     world.volumes = [0, 1, 3].into_iter().zip(volumes).collect();
@@ -296,7 +296,7 @@ fn claims_that_found_each_others_volumes_are_sorted_out() {
 }
 
 #[test]
-fn nothing_is_made_of_the_volumes_of_two_clusters() {
+fn volumes_of_two_different_clusters_are_not_adopted() {
     let (mut world, mut other) = (World::new(3, 27), World::new(3, 28));
     world.settle();
     other.settle();
@@ -310,7 +310,7 @@ fn nothing_is_made_of_the_volumes_of_two_clusters() {
 }
 
 #[test]
-fn partitions_are_split_while_nothing_moves() {
+fn partition_split_and_scale_out_can_be_requested_together() {
     let mut world = World::new(3, 19);
     world.settle();
     world.desired.replicas = 5;
@@ -321,7 +321,7 @@ fn partitions_are_split_while_nothing_moves() {
 }
 
 #[test]
-fn n_goes_up_and_down_again() {
+fn replication_factor_can_be_raised_and_lowered() {
     let mut world = World::new(5, 20);
     world.settle();
     for n in [5, 3, 1, 3] {
@@ -333,7 +333,7 @@ fn n_goes_up_and_down_again() {
 }
 
 #[test]
-fn a_scale_in_that_does_not_fit_waits_and_goes_on_when_there_is_room() {
+fn scale_in_waits_for_enough_disk_space() {
     let mut world = World::new(5, 21);
     world.settle();
     world.disk_bytes = 30_000;
@@ -350,9 +350,9 @@ fn a_scale_in_that_does_not_fit_waits_and_goes_on_when_there_is_room() {
     assert_eq!(world.pods.len(), 3);
 }
 
-/// Its data would go with the pod, and may be the only copy.
+/// Evicting the pod would delete its volume, which may hold the only copy of some data.
 #[test]
-fn no_host_is_drained_while_a_pod_runs_on_a_deleted_volume_claim() {
+fn drains_are_blocked_while_a_pod_uses_a_deleted_pvc() {
     let mut world = World::new(3, 1);
     world.settle();
     assert!(!world.observe().forbids_drains());
@@ -360,9 +360,9 @@ fn no_host_is_drained_while_a_pod_runs_on_a_deleted_volume_claim() {
     assert!(world.observe().forbids_drains());
 }
 
-/// They keep the size that they have, which is enough.
+/// The volumes keep their current size, which is sufficient.
 #[test]
-fn volumes_that_cannot_grow_hold_up_no_scale_in() {
+fn volumes_that_cannot_expand_do_not_block_scale_in() {
     let mut world = World::new(5, 21);
     world.settle();
     world.disk_bytes = 100_000;
@@ -384,7 +384,7 @@ fn a_new_template_restarts_every_pod_once() {
 }
 
 #[test]
-fn a_template_whose_pods_are_never_ready_is_mended_by_the_next() {
+fn rollout_of_a_broken_template_stops_and_can_be_fixed() {
     let mut world = World::new(3, 13);
     world.settle();
     world.unready_revision = Some("r2".to_owned());
@@ -400,7 +400,7 @@ fn a_template_whose_pods_are_never_ready_is_mended_by_the_next() {
 }
 
 #[test]
-fn n_may_grow_together_with_the_cluster() {
+fn replication_factor_and_node_count_can_grow_together() {
     let mut world = World::new(3, 14);
     world.settle();
     world.desired.replicas = 5;
@@ -412,7 +412,7 @@ fn n_may_grow_together_with_the_cluster() {
 }
 
 #[test]
-fn nothing_is_done_while_paused() {
+fn paused_cluster_plans_no_action() {
     let mut world = World::new(3, 15);
     world.settle();
     world.desired.paused = true;
@@ -422,7 +422,7 @@ fn nothing_is_done_while_paused() {
     assert!(plan.action.is_none() && plan.lagging.is_empty());
 }
 
-/// What happens to a cluster.
+/// One event in a random scenario.
 #[derive(Clone, Debug)]
 enum Happening {
     Scale(u32),
@@ -443,7 +443,7 @@ enum Happening {
     Recreate,
 }
 
-/// Without clusters that are made again: what a person has to decide then is in stories of its own.
+/// Excludes `Recreate`, which can require an administrator's decision and has its own tests.
 fn happening() -> impl Strategy<Value = Happening> {
     prop_oneof![
         4 => (3u32..8).prop_map(Happening::Scale),
@@ -489,7 +489,7 @@ fn happen(world: &mut World, happening: &Happening, lost: &mut u32) {
             world.revision += 1;
             world.objects_current = false;
         }
-        // One at most: with n = 3, r = w = 2, a second loss may rightly end in loss of data.
+        // At most one loss: with n = 3 and r = w = 2, a second one may legitimately lose data.
         Happening::LoseVolume(ordinal) if *lost == 0 && world.volumes.contains_key(ordinal) => {
             world.lose_volume(*ordinal);
             *lost += 1;
@@ -521,7 +521,7 @@ fn happen(world: &mut World, happening: &Happening, lost: &mut u32) {
 }
 
 #[test]
-fn a_kept_claim_on_a_lost_host_is_a_persons_to_delete() {
+fn leftover_pvc_on_a_lost_host_must_be_deleted_manually() {
     let mut world = World::new(3, 0);
     world.settle();
     let story = [
@@ -540,7 +540,7 @@ fn a_kept_claim_on_a_lost_host_is_a_persons_to_delete() {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 256, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// Whatever happens, in whatever order: nothing is lost, and once it stops, everything is as the spec says.
+    /// For any sequence of events, no data is lost, and the cluster converges to its spec afterwards.
     #[test]
     fn any_story_ends_well(seed in any::<u64>(), story in prop::collection::vec(happening(), 1..25)) {
         let mut world = World::new(3, seed);

@@ -1,4 +1,5 @@
-//! The planner's decision table: each row of `decisions.md` is a situation made here, and what the planner decides in it.
+//! Checks the planner's decision table. Each row of `decisions.md` is a situation that is set up here, with the planner's
+//! decision.
 
 use crate::world::World;
 use annulus_planner::{
@@ -13,7 +14,7 @@ const PAGE: &str = include_str!("decisions.md");
 
 type Situation = (Desired, Observed);
 
-/// A cluster of some replicas, settled.
+/// A converged cluster with `replicas` nodes.
 fn settled(replicas: u32) -> World {
     let mut world = World::new(replicas, 1);
     world.settle();
@@ -24,14 +25,14 @@ fn of(world: &World) -> Situation {
     (world.desired.clone(), world.observe())
 }
 
-/// Objects written, pods running, no ring yet.
+/// A new cluster whose pods are running, but which has no ring yet.
 fn begun(replicas: u32) -> World {
     let mut world = World::new(replicas, 1);
     world.tick();
     world
 }
 
-/// Five members of which two leave, everything moved away, nobody let go yet.
+/// Five members, two of which are leaving and have handed off their data. No pod has been removed yet.
 fn leaving() -> World {
     let mut world = settled(5);
     world.desired.replicas = 3;
@@ -46,7 +47,7 @@ fn leaving() -> World {
     panic!("never came to let go");
 }
 
-/// Two members let go on proof, still in the ring.
+/// Two leaving members whose pods were removed after their proofs, but which are still in the ring.
 fn let_go(delete: bool) -> World {
     let mut world = leaving();
     world.desired.delete_on_scale_in = delete;
@@ -70,7 +71,7 @@ fn answer(observed: &mut Observed, ordinal: u32) -> &mut Answer {
     }
 }
 
-/// The pod's node cannot use its data.
+/// Makes a pod's node report that it cannot use its data.
 fn stand_by(observed: &mut Observed, ordinal: u32, reason: standby::Reason) {
     let Answer { incarnation, .. } = *answer(observed, ordinal);
     let (cluster, why) = (Some(Uuid::from_u128(99)), "its volume is of no use".to_owned());
@@ -158,7 +159,7 @@ fn restoring() -> Vec<(&'static str, Situation)> {
     ]
 }
 
-/// Made again after it was deleted, and its nodes have said what is on their volumes.
+/// A cluster that was deleted and recreated, and whose nodes have reported the contents of their volumes.
 fn made_again(replicas: u32) -> World {
     let mut world = settled(replicas);
     world.recreate();
@@ -166,7 +167,7 @@ fn made_again(replicas: u32) -> World {
     world
 }
 
-/// The cluster before was deleted, and its `StatefulSet` was not.
+/// The previous cluster was deleted, but its `StatefulSet` was left behind.
 fn left(deletes_claims: bool, owned_claims: &[&str]) -> Situation {
     let mut world = settled(3);
     world.recreate();
@@ -243,7 +244,7 @@ fn joining() -> Vec<(&'static str, Situation)> {
     ]
 }
 
-/// Three members and two newcomers of whom the ring has just been told; all know it, and nothing moves yet.
+/// Three members and two that were just added to the ring. All nodes have this epoch, and no partition is moving yet.
 fn targeted() -> Situation {
     let mut world = settled(3);
     world.desired.replicas = 5;
@@ -254,7 +255,7 @@ fn targeted() -> Situation {
     with(&world, |observed| (0..5).for_each(|ordinal| answer(observed, ordinal).status.epoch = epoch))
 }
 
-/// Three members, and two newcomers that copy.
+/// Three members, and two joining members that are copying data.
 fn copying() -> World {
     let mut moving = settled(3);
     moving.desired.replicas = 5;
@@ -268,7 +269,7 @@ fn until_moving(mut world: World) -> World {
     world
 }
 
-/// Everyone knows the ring, and nobody has copied or compared anything for it.
+/// All nodes have the current ring, and none has synced any partition for it.
 fn nothing_synced(world: &World) -> Situation {
     let epoch = world.ring().unwrap().epoch;
     with(world, |observed| {
@@ -376,7 +377,7 @@ fn shrinking() -> Vec<(&'static str, Situation)> {
     ]
 }
 
-/// Five members in three zones, settled.
+/// A converged cluster with five members in three zones.
 fn zoned() -> World {
     let mut world = World::new(5, 1);
     world.desired.zones = true;
@@ -384,7 +385,7 @@ fn zoned() -> World {
     world
 }
 
-/// Five members that begin to hold three replicas instead of five.
+/// Five members whose replication factor is being lowered from five to three.
 fn thinning() -> World {
     let mut world = World::new(5, 1);
     world.desired.quorums = quorums(5, 3, 3);
@@ -428,7 +429,7 @@ fn reshaping() -> Vec<(&'static str, Situation)> {
     ]
 }
 
-/// All volumes are lost, and pods run on new ones.
+/// All volumes are lost, and the pods run on new ones.
 fn all_lost() -> World {
     let mut world = settled(3);
     (0..3).for_each(|ordinal| world.lose_volume(ordinal));
@@ -436,7 +437,7 @@ fn all_lost() -> World {
     world
 }
 
-/// All claims were deleted, and their volumes are left.
+/// All PVCs were deleted, but their volumes were retained.
 fn released() -> World {
     let mut world = settled(3);
     world.release_volumes();
@@ -444,7 +445,7 @@ fn released() -> World {
     world
 }
 
-/// Claims were deleted while their pods run, which hold so many replicas.
+/// All PVCs were deleted while their pods are running. `n` is the replication factor.
 fn deleted(n: u8) -> Situation {
     let mut world = World::new(3, 1);
     world.desired.quorums = quorums(n, n / 2 + 1, n / 2 + 1);
@@ -482,7 +483,7 @@ fn losing() -> Vec<(&'static str, Situation)> {
     ]
 }
 
-/// Kubernetes refuses to make a pod; when it was last asked to try again.
+/// Kubernetes refuses to create a pod. `retried_seconds` is the time since the last forced retry.
 fn refused(retried_seconds: Option<u64>) -> Situation {
     with(&settled(3), |observed| {
         observed.pods.remove(1);
@@ -562,7 +563,7 @@ fn tending() -> Vec<(&'static str, Situation)> {
     ]
 }
 
-/// Three members, one of which cannot read its data.
+/// Three members, one of which has corrupt data.
 fn damaged(change: impl FnOnce(&mut Observed)) -> Situation {
     with(&settled(3), |observed| {
         stand_by(observed, 1, standby::Reason::Damaged);
@@ -570,7 +571,7 @@ fn damaged(change: impl FnOnce(&mut Observed)) -> Situation {
     })
 }
 
-/// A member whose Node has been gone for so many rounds.
+/// A member whose host has been gone for `rounds` reconciliations.
 fn host_gone(rounds: usize) -> Situation {
     let mut world = settled(3);
     world.lose_host(1);
@@ -614,7 +615,7 @@ fn table() -> String {
 }
 
 #[test]
-fn the_published_table_is_what_the_planner_does() {
+fn decision_table_matches_the_planner() {
     let table = table();
     assert!(
         PAGE.ends_with(&table),

@@ -1,5 +1,5 @@
-//! An API server that stores what it is sent and records the permissions that requests need. It enforces the admission plugin
-//! `OwnerReferencesPermissionEnforcement` against the chart's role, as OpenShift does.
+//! A fake API server that stores the objects that it receives, and records the permissions that requests need. It enforces the
+//! admission plugin `OwnerReferencesPermissionEnforcement` against the chart's role, as OpenShift does.
 
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::BodyExt;
@@ -14,7 +14,7 @@ pub const UID: &str = "0b7b2b4e-6d3f-4f0a-9f57-0d8a5b0c1d2e";
 
 const CHART: &str = include_str!("../../../charts/annulus/templates/rbac.yaml");
 
-/// Kinds that are listed where there is none of them.
+/// Collections that return an empty list instead of 404 if nothing is stored for them.
 const LISTS: [&str; 12] = [
     "/pods",
     "/persistentvolumeclaims",
@@ -30,16 +30,16 @@ const LISTS: [&str; 12] = [
     "/jobs",
 ];
 
-/// Clones share everything.
+/// The fake API server. Clones share its state.
 #[derive(Clone, Default)]
 pub struct ApiServer(Arc<Mutex<State>>);
 
 #[derive(Default)]
 struct State {
-    /// By path.
+    /// Stored objects, by path.
     objects: BTreeMap<String, Value>,
     writes: Vec<(Method, String, Value)>,
-    /// What is written to this path is refused.
+    /// Writes to this path are rejected.
     refuses: Option<String>,
     asked: BTreeSet<(String, &'static str)>,
 }
@@ -53,7 +53,7 @@ impl ApiServer {
                 let (head, body) = request.into_parts();
                 let body = body.collect().await.unwrap().to_bytes();
                 if server.note(&head) == "watch" {
-                    // Nothing ever happens.
+                    // Watches never deliver any event.
                     std::future::pending::<()>().await;
                 }
                 let answer = || server.answer(&head.method, head.uri.path(), &body);
@@ -63,16 +63,16 @@ impl ApiServer {
         Client::new(service, "default")
     }
 
-    /// Notes the right that a request needs, and returns the verb.
+    /// Records the permission that a request needs, and returns its verb.
     fn note(&self, request: &http::request::Parts) -> &'static str {
         if !request.uri.path().starts_with("/api") {
-            // Every account may discover who issues tokens.
+            // Every account may read the token issuer's discovery endpoints.
             return "get";
         }
         let mut state = self.0.lock().unwrap();
         let (resource, verb) = right(&request.method, &request.uri);
         let applies = request.headers.get("content-type").is_some_and(|is| is == "application/apply-patch+yaml");
-        // What is applied and not there is created, unless it is a part of something else.
+        // Applying a missing object also needs `create`, except for a subresource.
         if applies && !state.objects.contains_key(request.uri.path()) && !request.uri.path().ends_with("/status") {
             state.asked.insert((resource.clone(), "create"));
         }
@@ -80,8 +80,8 @@ impl ApiServer {
         verb
     }
 
-    /// Applies the admission plugin to a write, and returns the refusal, if any. Changing the owners of an existing object needs `delete`
-    /// on the object. A new `blockOwnerDeletion` needs `update` on the owner's finalizers.
+    /// Applies the admission plugin to a write, and returns the rejection, if any. Changing the owners of an existing object
+    /// needs `delete` on the object. A new `blockOwnerDeletion` needs `update` on the owner's finalizers.
     fn admit(&self, request: &http::request::Parts, body: &[u8]) -> Option<Response<Body>> {
         let object: Value = serde_json::from_slice(body).ok().filter(|_| request.method != Method::DELETE)?;
         let mut state = self.0.lock().unwrap();
@@ -142,7 +142,7 @@ impl ApiServer {
         Response::builder().status(code).body(body).unwrap()
     }
 
-    /// An object that is there already, of this owner.
+    /// Stores an existing object with this owner.
     pub fn put(&self, path: &str, name: &str, owner: &Value) {
         let metadata =
             json!({"name": name, "uid": "there-already", "resourceVersion": "1", "ownerReferences": [owner]});
@@ -153,7 +153,7 @@ impl ApiServer {
         self.0.lock().unwrap().objects.insert(path.to_owned(), object);
     }
 
-    /// Takes nothing more that is written to this path.
+    /// Rejects all further writes to this path.
     pub fn refuse(&self, path: &str) {
         self.0.lock().unwrap().refuses = Some(path.to_owned());
     }
@@ -170,13 +170,13 @@ impl ApiServer {
         self.0.lock().unwrap().writes.clone()
     }
 
-    /// What rights the requests so far needed, as resource and verb.
+    /// Returns the permissions that the requests so far have needed, as resource and verb.
     pub fn rights_used(&self) -> BTreeSet<(String, &'static str)> {
         self.0.lock().unwrap().asked.clone()
     }
 }
 
-/// Rights by resource and verb, of the roles that are about clusters.
+/// Returns the permissions that the chart grants, as resource and verb, excluding the role for leader election.
 pub fn granted() -> BTreeSet<(String, &'static str)> {
     let (of_clusters, _) = CHART.split_once("}}-lease").unwrap();
     let mut granted = BTreeSet::new();
@@ -199,7 +199,7 @@ pub fn granted() -> BTreeSet<(String, &'static str)> {
     granted
 }
 
-/// The right that a request needs: `group/resource` or `resource`, and the verb.
+/// Returns the permission that a request needs: `group/resource` or `resource`, and the verb.
 fn right(method: &Method, uri: &http::Uri) -> (String, &'static str) {
     let mut path = uri.path().trim_start_matches('/').split('/');
     // `api/v1/…` or `apis/GROUP/VERSION/…`
@@ -229,7 +229,7 @@ fn right(method: &Method, uri: &http::Uri) -> (String, &'static str) {
     (resource, verb)
 }
 
-/// A reference to the controller of an object.
+/// Returns a controller owner reference.
 pub fn owner(kind: &str, uid: &str) -> Value {
     json!({"apiVersion": "x/v1", "kind": kind, "name": "demo", "uid": uid, "controller": true})
 }

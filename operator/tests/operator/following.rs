@@ -1,4 +1,4 @@
-//! A cluster that follows another one as time passes: who may write when, and when clients are let in.
+//! Tests standby clusters across reconciliations: which Job may write, and when clients are admitted.
 
 use crate::backups::{World, arguments, at, defaults, job};
 use crate::fake_api::ApiServer;
@@ -12,9 +12,9 @@ use kube::ResourceExt;
 use serde_json::json;
 use std::time::Duration;
 
-/// It never holds clients' writes and a backup at once.
+/// Clients and a restore must never write to the cluster at the same time.
 #[test]
-fn a_cluster_that_follows_lets_clients_in_once_it_has_taken_over() {
+fn standby_admits_clients_only_after_promotion() {
     let mut world = World::new(&json!({"restore": {"from": "s3://backups/demo", "follow": true}}));
     world.round();
     world.status().ring = Some(RingStatus { epoch: 1, partitions: 16, members: 3 });
@@ -34,7 +34,7 @@ fn a_cluster_that_follows_lets_clients_in_once_it_has_taken_over() {
     assert!(!follows(&world.cluster), "it holds nothing yet");
     assert_eq!(tell(&mut world, JobPhase::Running, Some(7)), None);
     assert!(follows(&world.cluster) && clients_wait(&world.cluster));
-    // Its pod may be gone for a while, and what it has told stays true.
+    // The pod may be gone for a while, and the recovery point that it reported remains valid.
     assert_eq!(tell(&mut world, JobPhase::Waiting, None), Some("NotFollowing"));
     let known = world.status().restore.clone().unwrap();
     assert_eq!(known.up_to, Some(Time(at(7))));
@@ -57,7 +57,7 @@ fn a_cluster_that_follows_lets_clients_in_once_it_has_taken_over() {
 }
 
 #[test]
-fn clients_are_not_let_in_beside_a_pod_of_a_restore_that_nobody_wants_any_more() {
+fn clients_stay_blocked_while_the_pod_of_a_cancelled_restore_runs() {
     let mut world = World::new(&json!({"restore": {"from": "s3://backups/demo", "follow": true}}));
     world.round();
     world.status().ring = Some(RingStatus { epoch: 1, partitions: 16, members: 3 });
@@ -73,9 +73,9 @@ fn clients_are_not_let_in_beside_a_pod_of_a_restore_that_nobody_wants_any_more()
     assert!(!clients_wait(&world.cluster) && !may_have_jobs(&world.cluster));
 }
 
-/// It may write as long as its host cannot be reached. Its Job is not there any more, or is another one of the same name.
+/// The pod may keep writing while its host is unreachable, even if its Job was deleted or recreated with the same name.
 #[tokio::test]
-async fn nothing_is_restored_and_no_client_let_in_beside_the_pod_of_a_deleted_job() {
+async fn pod_of_a_deleted_job_blocks_clients_and_new_restores() {
     let (server, pods) = (ApiServer::default(), "/api/v1/namespaces/shop/pods");
     let mut world = World::new(&json!({"restore": {"from": "s3://backups/demo", "follow": true}}));
     world.round();
@@ -94,9 +94,9 @@ async fn nothing_is_restored_and_no_client_let_in_beside_the_pod_of_a_deleted_jo
     }
 }
 
-/// It may hold parts of two backups then.
+/// If `spec.restore` is removed without a promotion, the cluster may contain parts of two backups.
 #[test]
-fn a_cluster_that_followed_stays_closed_until_it_has_taken_over() {
+fn standby_stays_closed_if_restore_is_removed_before_promotion() {
     let mut world = World::new(&json!({"restore": {"from": "s3://backups/demo", "follow": true}}));
     world.round();
     world.status().ring = Some(RingStatus { epoch: 1, partitions: 16, members: 3 });
@@ -121,7 +121,7 @@ fn a_cluster_that_followed_stays_closed_until_it_has_taken_over() {
 }
 
 #[test]
-fn a_cluster_from_which_another_one_has_taken_over_is_closed_until_a_backup_finds_no_word_of_it() {
+fn old_primary_is_fenced_while_its_backups_find_a_failover_marker() {
     let mut world = World::with_ring(&json!({"backup": {"to": "s3://backups/demo", "now": "one"}}));
     let said = |world: &World| {
         let built = build(&world.cluster, &defaults(), None);

@@ -1,4 +1,4 @@
-//! The pods that back clusters up and restore them: YAML in, Jobs out.
+//! Tests the backup and restore Jobs that are built from a spec.
 
 use crate::backups::{UID, arguments, cluster, defaults, job};
 use annulus_operator::build::{Purpose, build, cron_job};
@@ -21,7 +21,7 @@ fn has_ring() -> KeyValueClusterStatus {
 }
 
 #[test]
-fn the_example_is_a_cron_job() {
+fn backup_example_builds_a_cron_job() {
     let (first, _secret) = EXAMPLE.split_once("\n---\n").unwrap();
     let mut cluster: KeyValueCluster = serde_saphyr::from_str(first).unwrap();
     cluster.metadata.uid = Some(UID.to_owned());
@@ -36,9 +36,10 @@ fn the_example_is_a_cron_job() {
     assert!(arguments(&job.template).contains(&"--keep=14".to_owned()));
 }
 
-/// What selects nodes does not select guests: Services, the StatefulSet, the budget, and how users spread nodes over hosts.
+/// Selectors for nodes must not match guests: those of the Services, the StatefulSet, the disruption budget, and users' spread
+/// constraints.
 #[test]
-fn a_guest_is_let_in_and_is_no_node() {
+fn guest_pod_has_the_guest_label_and_matches_no_node_selector() {
     let spec = json!({
         "backup": {"to": "s3://backups/demo", "secretName": "keys", "schedule": "0 3 * * *"},
         "podTemplate": {"labels": {"team": "shop", "annulus.dev/cluster": "x"}},
@@ -58,7 +59,7 @@ fn a_guest_is_let_in_and_is_no_node() {
 }
 
 #[test]
-fn a_guest_follows_the_pods_of_the_cluster() {
+fn guest_pod_inherits_the_pod_template() {
     let spec = json!({
         "backup": {"to": "pvc://archive/demo", "secretName": "keys", "schedule": "0 3 * * *"},
         "image": "mine:2", "imagePullPolicy": "Always",
@@ -103,7 +104,7 @@ fn a_guest_follows_the_pods_of_the_cluster() {
 }
 
 #[test]
-fn the_program_is_told_where_and_through_whom() {
+fn job_arguments_include_the_location_and_seed_nodes() {
     let mut cluster = cluster(&json!({
         "replicas": 7, "backup": {"to": "pvc://archive/demo", "keep": 3, "now": "before-2.0", "schedule": "0 3 * * *"},
         "restore": {"from": "s3://backups/$(HOME)/latest"},
@@ -133,7 +134,7 @@ fn the_program_is_told_where_and_through_whom() {
 }
 
 #[test]
-fn a_server_that_runs_is_copied() {
+fn restore_from_a_redis_url_runs_a_live_migration() {
     let cluster = cluster(&json!({"restore": {"from": "redis://me@old", "secretName": "old"}}));
     let job = job(&cluster, Purpose::Restore);
     assert!(job.metadata.name.as_ref().unwrap().starts_with("demo-restore-"));
@@ -141,7 +142,7 @@ fn a_server_that_runs_is_copied() {
     assert_eq!(arguments(&template)[..2], ["copy", "--from=redis://me@old"]);
     let environment = template.spec.unwrap().containers[0].env_from.clone().unwrap();
     assert_eq!(environment[0].secret_ref.as_ref().unwrap().name, "old", "it has the password");
-    // What clients write already would be deleted.
+    // Rejected for a cluster that already serves clients, because their writes would be deleted.
     let mut open = cluster;
     open.status = Some(has_ring());
     assert!(Asked::of(&open, &defaults()).jobs.is_empty());

@@ -1,4 +1,4 @@
-//! Volumes, hosts and data are lost: nodes are replaced, nothing else goes with them, and what is gone is told.
+//! Tests the loss of volumes, hosts and data: nodes are replaced without further loss, and lost data is reported.
 
 use crate::world::node::PARTS;
 use crate::world::{PARTITIONS, World};
@@ -17,7 +17,7 @@ fn a_lost_volume_is_replaced() {
     assert_eq!(member.incarnation, world.volumes[&1].node.incarnation);
 }
 
-/// Ticks until all nodes are as the spec says, and returns what the status says then.
+/// Ticks until all nodes match the spec, and returns the remaining wait reasons.
 fn served_again(world: &mut World) -> Vec<Reason> {
     for _ in 0..200 {
         let plan = world.tick();
@@ -31,7 +31,7 @@ fn served_again(world: &mut World) -> Vec<Reason> {
 }
 
 #[test]
-fn a_cluster_that_has_lost_everything_says_so_until_a_person_confirms_it() {
+fn total_data_loss_is_reported_until_confirmed() {
     let mut world = World::new(3, 31);
     world.settle();
     (0..3).for_each(|ordinal| world.lose_volume(ordinal));
@@ -60,7 +60,7 @@ fn a_cluster_that_has_lost_everything_says_so_until_a_person_confirms_it() {
 }
 
 #[test]
-fn partitions_that_have_lost_all_their_copies_are_counted() {
+fn partitions_that_lost_all_replicas_are_counted() {
     let mut world = World::new(6, 32);
     world.settle();
     let ring = world.ring().unwrap().clone();
@@ -74,7 +74,7 @@ fn partitions_that_have_lost_all_their_copies_are_counted() {
     three.into_iter().for_each(|ordinal| world.lose_volume(ordinal));
     served_again(&mut world);
     assert_eq!(world.loss.as_ref().map(|loss| loss.partitions), Some(lost(&three)));
-    // Two of three copies are no loss.
+    // Losing two of three replicas is not reported as data loss.
     let mut other = World::new(3, 33);
     other.settle();
     [0, 1].into_iter().for_each(|ordinal| other.lose_volume(ordinal));
@@ -82,11 +82,11 @@ fn partitions_that_have_lost_all_their_copies_are_counted() {
 }
 
 #[test]
-fn what_a_node_has_copied_is_not_lost_with_those_that_it_was_copied_from() {
+fn copied_data_is_not_lost_when_its_sources_are() {
     let mut world = World::new(3, 44);
     world.settle();
     world.lose_volume(0);
-    // Some partitions have yet to be served by the new node, which has all of them.
+    // Wait until the new node has copied all partitions, but does not serve some of them yet.
     while world.volumes.get(&0).is_none_or(|volume| volume.node.holds.len() < PARTS as usize) {
         world.tick();
     }
@@ -99,8 +99,8 @@ fn what_a_node_has_copied_is_not_lost_with_those_that_it_was_copied_from() {
 }
 
 #[test]
-fn volumes_that_are_left_of_deleted_claims_are_waited_for() {
-    // However many a plain write needs, two of three have what a transaction has written.
+fn operator_waits_for_released_volumes_to_be_rebound() {
+    // Whatever w is, a transaction's writes may be on only two of the three replicas.
     [2, 3].into_iter().for_each(volumes_are_waited_for);
 }
 
@@ -129,7 +129,7 @@ fn volumes_are_waited_for(w: u8) {
 }
 
 #[test]
-fn a_cluster_made_again_goes_on_without_two_of_three_volumes_only_when_told_to() {
+fn recreated_cluster_missing_two_of_three_volumes_requires_confirmation() {
     for w in [2, 3] {
         let mut world = World::new(3, 43);
         world.desired.quorums.w = w;
@@ -144,7 +144,7 @@ fn a_cluster_made_again_goes_on_without_two_of_three_volumes_only_when_told_to()
 }
 
 #[test]
-fn volumes_that_are_left_can_be_given_up() {
+fn released_volumes_can_be_abandoned() {
     let mut world = World::new(3, 35);
     world.settle();
     world.release_volumes();
@@ -154,14 +154,14 @@ fn volumes_that_are_left_can_be_given_up() {
     world.settle();
 }
 
-/// Deletes all volume claims while their pods run, and returns what had run on them.
+/// Deletes all PVCs while their pods are running, and returns the incarnations on them.
 fn delete_claims(world: &mut World) -> Vec<Uuid> {
     world.volumes.values_mut().for_each(|volume| volume.deleted = true);
     world.volumes.values().map(|volume| volume.node.incarnation).collect()
 }
 
 #[test]
-fn nodes_whose_claims_were_deleted_go_over_to_new_volumes_one_by_one() {
+fn nodes_with_deleted_pvcs_move_to_new_volumes_one_at_a_time() {
     let mut world = World::new(4, 36);
     world.settle();
     let before = delete_claims(&mut world);
@@ -173,7 +173,7 @@ fn nodes_whose_claims_were_deleted_go_over_to_new_volumes_one_by_one() {
 }
 
 #[test]
-fn a_node_that_does_not_answer_keeps_its_deleted_claim() {
+fn no_deleted_pvc_is_replaced_while_a_node_is_unresponsive() {
     let mut world = World::new(3, 37);
     world.settle();
     delete_claims(&mut world);
@@ -188,7 +188,7 @@ fn a_node_that_does_not_answer_keeps_its_deleted_claim() {
 }
 
 #[test]
-fn the_only_replica_moves_away_before_its_deleted_claim_goes() {
+fn only_replica_is_handed_off_before_its_deleted_pvc_is_replaced() {
     for replicas in [3, 1] {
         let mut world = World::new(replicas, 38);
         world.desired.quorums = Quorums { n: 1, r: 1, w: 1, sloppy: true };
@@ -201,7 +201,7 @@ fn the_only_replica_moves_away_before_its_deleted_claim_goes() {
 }
 
 #[test]
-fn a_node_whose_host_is_gone_is_replaced_after_a_while() {
+fn node_on_a_lost_host_is_replaced_after_the_timeout() {
     let mut world = World::new(4, 16);
     world.settle();
     let lost = world.volumes[&1].node.incarnation;
@@ -218,7 +218,7 @@ fn a_node_whose_host_is_gone_is_replaced_after_a_while() {
 }
 
 #[test]
-fn a_member_that_leaves_and_whose_host_is_gone_does_not_block_the_scale_in() {
+fn leaving_member_on_a_lost_host_does_not_block_scale_in() {
     let mut world = World::new(5, 17);
     world.settle();
     world.desired.replicas = 3;
@@ -229,7 +229,7 @@ fn a_member_that_leaves_and_whose_host_is_gone_does_not_block_the_scale_in() {
 }
 
 #[test]
-fn what_may_be_the_last_copy_is_never_given_up() {
+fn possible_last_copy_is_never_abandoned_automatically() {
     let mut world = World::new(3, 18);
     world.settle();
     world.lose_host(1);
@@ -244,7 +244,7 @@ fn what_may_be_the_last_copy_is_never_given_up() {
 }
 
 #[test]
-fn a_damaged_node_is_filled_anew_when_the_others_have_everything() {
+fn corrupt_node_is_rebuilt_once_the_other_replicas_are_complete() {
     let mut world = World::new(4, 29);
     world.settle();
     let damaged = world.volumes[&1].node.incarnation;
@@ -266,7 +266,7 @@ fn a_damaged_node_is_filled_anew_when_the_others_have_everything() {
 }
 
 #[test]
-fn of_two_damaged_nodes_none_is_given_up_but_by_hand() {
+fn two_corrupt_nodes_require_manual_action() {
     let mut world = World::new(3, 30);
     world.settle();
     for ordinal in [0, 1] {
@@ -281,12 +281,12 @@ fn of_two_damaged_nodes_none_is_given_up_but_by_hand() {
 }
 
 #[test]
-fn a_loss_is_told_though_one_of_the_copies_was_given_up_before() {
+fn data_loss_is_reported_even_if_one_replica_was_abandoned_earlier() {
     let mut world = World::new(3, 41);
     world.settle();
     world.lose_volume(0);
     world.given_up = world.destroyed.clone();
-    // Its place is taken, and it has yet to copy its data, when the others are lost, too.
+    // The other replicas are lost after the first is replaced, but before its replacement has copied the data.
     while !world.ring().unwrap().members.iter().any(|member| member.gone) {
         world.tick();
     }
@@ -296,7 +296,7 @@ fn a_loss_is_told_though_one_of_the_copies_was_given_up_before() {
 }
 
 #[test]
-fn a_node_that_is_ready_is_not_given_up_for_one_missing_answer() {
+fn ready_node_is_not_abandoned_after_one_missed_response() {
     let mut world = World::new(3, 42);
     world.settle();
     world.given_up = world.volumes.values().map(|volume| volume.node.incarnation).collect();

@@ -1,4 +1,5 @@
-//! What the operator decides, writes and reports, without a Kubernetes. One program, since each would compile the same libraries.
+//! Integration tests of the operator's decisions, writes and status. Only `api_server` needs Kubernetes. They form one binary, so
+//! that the same libraries are not compiled into many.
 
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 

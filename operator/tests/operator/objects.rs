@@ -1,4 +1,4 @@
-//! YAML in, objects out: what is built from the examples.
+//! Tests the objects that are built from the example manifests.
 
 use annulus_operator::build::{Built, Defaults, build, client_tls, scaled, user_secret};
 use annulus_operator::crd::{ClientTls, KeyValueCluster, KeyValueClusterStatus, RingStatus};
@@ -43,12 +43,12 @@ const PLAIN: &str = include_str!("../../../examples/cluster.yaml");
 const PRODUCTION: &str = include_str!("../../../examples/production.yaml");
 const FIVE: &str = include_str!("../../../examples/five.yaml");
 
-/// The whole of the `StatefulSet` of the plain example, as it is written. Run with `UPDATE=1` to write it anew.
+/// Compares the plain example's `StatefulSet` with a golden file. Run with `UPDATE=1` to regenerate the file.
 #[test]
-fn the_stateful_set_of_the_example() {
+fn example_stateful_set_matches_the_golden_file() {
     let path = "tests/operator/objects/stateful_set.yaml";
     let stateful_set = scaled(built(PLAIN).stateful_set, 3, &BTreeSet::new());
-    // What it was built from is a fingerprint of all the rest, and says nothing here.
+    // The fingerprint is only a hash of the other fields, so omit it.
     let mut value = serde_json::to_value(&stateful_set).unwrap();
     value["metadata"]["annotations"].as_object_mut().unwrap().remove("annulus.dev/built-from").unwrap();
     let yaml = serde_saphyr::to_string(&value).unwrap();
@@ -67,7 +67,7 @@ fn every_example_is_valid() {
 }
 
 #[test]
-fn pods_pass_the_restricted_standard() {
+fn pods_meet_the_restricted_security_standard() {
     let built = built(PRODUCTION);
     let pod = pod(&built);
     assert_eq!(pod.automount_service_account_token, Some(false));
@@ -90,7 +90,7 @@ fn fields_of_the_spec_reach_the_pods() {
     assert_eq!(pod(&built).topology_spread_constraints.unwrap()[0].when_unsatisfiable, "DoNotSchedule");
 }
 
-/// What a NetworkPolicy lets in: ports, and from where.
+/// Returns the ingress rules of the NetworkPolicy, as ports and sources.
 fn let_in(yaml: &str) -> Vec<(String, serde_json::Value)> {
     let rules = built(yaml).network_policy.unwrap().spec.unwrap().ingress.unwrap();
     let ports = |rule: &NetworkPolicyIngressRule| -> Vec<String> {
@@ -104,7 +104,7 @@ fn let_in(yaml: &str) -> Vec<(String, serde_json::Value)> {
 }
 
 #[test]
-fn unless_told_otherwise_a_policy_keeps_the_ports_to_those_who_need_them() {
+fn network_policy_restricts_each_port_by_default() {
     let any_pod = json!([{"namespaceSelector": {}}]);
     let peers = json!([
         {"podSelector": {"matchLabels": {"annulus.dev/cluster": "demo"}}},
@@ -125,16 +125,16 @@ fn unless_told_otherwise_a_policy_keeps_the_ports_to_those_who_need_them() {
     assert!(built(&PLAIN.replace("spec:\n", "spec:\n  networkPolicy: false\n")).network_policy.is_none());
 }
 
-/// Kubernetes refuses a change of claim templates, so a larger size must not reach them.
+/// Claim templates are immutable, so a larger size must not change them.
 #[test]
-fn a_larger_size_leaves_the_claim_template_alone() {
+fn larger_volume_size_does_not_change_the_claim_template() {
     let larger = cluster(&PLAIN.replace("1Gi", "2Gi"));
     let built_now = build(&larger, &defaults(), Some(&Quantity("1Gi".to_owned())));
     assert_eq!(built_now.stateful_set, built(PLAIN).stateful_set);
 }
 
 #[test]
-fn what_was_built_is_told_apart_by_its_fingerprint() {
+fn fingerprint_changes_only_for_the_changed_object() {
     let plain = built(PLAIN).fingerprints();
     assert_eq!(plain, built(PLAIN).fingerprints());
     let image = build(&cluster(PLAIN), &Defaults { node_image: Some("other".to_owned()), ..defaults() }, None);
@@ -144,7 +144,7 @@ fn what_was_built_is_told_apart_by_its_fingerprint() {
 }
 
 #[test]
-fn what_cel_cannot_see_is_refused() {
+fn validation_rejects_invalid_specs_without_cel() {
     let refused = |from: &str, to: &str| validate(&cluster(&PLAIN.replace(from, to)), Some("node")).unwrap_err();
     let storage = "  storage:";
     assert!(matches!(
@@ -168,9 +168,9 @@ fn what_cel_cannot_see_is_refused() {
     assert!(quantity.starts_with("spec.podTemplate.sidecars[0].resources.requests.cpu must"), "{quantity}");
 }
 
-/// What is too small for a new cluster is no reason to do nothing for one that runs.
+/// Limits that are too low for a new cluster must not stop the reconciliation of a running one.
 #[test]
-fn only_new_clusters_are_too_small() {
+fn minimum_sizes_apply_only_to_new_clusters() {
     for (from, to) in [("1Gi", "511Mi"), ("  storage:", "  resources: {limits: {memory: 255Mi}}\n  storage:")] {
         let mut cluster = cluster(&PLAIN.replace(from, to));
         let refused = validate(&cluster, Some("node")).unwrap_err();
@@ -182,7 +182,7 @@ fn only_new_clusters_are_too_small() {
 }
 
 #[test]
-fn atomic_transactions_need_their_data_level_and_only_a_set_value_reaches_the_nodes() {
+fn cross_slot_setting_is_passed_only_if_set_and_atomic_needs_level_5() {
     let with = |fields: &str| PLAIN.replace("  storage:", &format!("{fields}\n  storage:"));
     let flag = |fields: &str| {
         let arguments = node(&built(&with(fields))).args.unwrap();
@@ -205,9 +205,9 @@ fn atomic_transactions_need_their_data_level_and_only_a_set_value_reaches_the_no
     }
 }
 
-/// What users of Kubernetes expect to say of pods, and clients outside of it of a Service.
+/// Covers the usual pod customizations, and the Service settings that external clients need.
 #[test]
-fn pods_and_the_service_are_as_the_spec_says() {
+fn pod_template_and_service_settings_are_applied() {
     let spec = r#"
   service: {type: LoadBalancer, annotations: {internal: "true"}, names: [store.example.com]}
   podTemplate:
@@ -244,13 +244,13 @@ fn pods_and_the_service_are_as_the_spec_says() {
 }
 
 #[test]
-fn sizes_and_classes_are_written_as_everywhere_in_kubernetes() {
+fn numeric_size_and_empty_storage_class_are_accepted() {
     let storage =
         cluster(&PLAIN.replace("size: 1Gi", "size: 39696061952\n    storageClassName: \"\"")).spec.storage;
     assert_eq!((storage.size.as_str(), storage.storage_class_name.as_deref()), ("39696061952", Some("")));
 }
 
-/// Nobody is let in before the users are known: the Secret is not optional.
+/// The Secret's volume is required, so that no client is admitted before the users are loaded.
 #[test]
 fn users_come_from_a_secret() {
     for (auth, name, key, made, open) in [
@@ -287,9 +287,9 @@ fn disabling_read_leases_adds_a_flag_and_the_default_changes_no_pod() {
     assert_eq!(node(&with(false)).args.unwrap(), expected);
 }
 
-/// What a person has declared is not sent unencrypted, unless that is said.
+/// The passwords of manually declared users are not sent in plaintext, unless the spec allows it.
 #[test]
-fn clients_speak_tls_where_users_are_declared_or_the_spec_says_so() {
+fn client_tls_is_required_for_declared_users_or_by_the_spec() {
     for (spec, wanted) in [
         ("", ClientTls::Optional),
         ("  auth: {secretName: people}\n", ClientTls::Required),
@@ -307,7 +307,7 @@ fn clients_speak_tls_where_users_are_declared_or_the_spec_says_so() {
 }
 
 #[test]
-fn clients_are_shown_another_certificate_where_the_spec_names_one() {
+fn custom_client_facing_certificate_is_mounted_if_configured() {
     assert!(!node(&built(PLAIN)).args.unwrap().contains(&"--client-tls".to_owned()));
     for (tls, secret) in [("{secretName: mine}", "mine"), ("{issuerRef: {name: company}}", "demo-clients")] {
         let built = built(&PLAIN.replace("spec:\n", &format!("spec:\n  tls: {tls}\n")));
@@ -333,9 +333,9 @@ fn clients_are_shown_another_certificate_where_the_spec_names_one() {
     }
 }
 
-/// Public issuers refuse an order as a whole if it has names of Kubernetes.
+/// Public issuers reject the whole request if it includes Kubernetes-internal names.
 #[test]
-fn a_certificate_is_ordered_for_the_names_that_the_spec_lists() {
+fn certificate_is_requested_only_for_the_listed_dns_names() {
     let tls = "{issuerRef: {name: public}, dnsNames: [store.example.com, db.example.com]}";
     let built = built(&PLAIN.replace("spec:\n", &format!("spec:\n  tls: {tls}\n")));
     assert_eq!(built.certificate.as_ref().unwrap().spec.dns_names, ["store.example.com", "db.example.com"]);
@@ -344,7 +344,7 @@ fn a_certificate_is_ordered_for_the_names_that_the_spec_lists() {
 }
 
 #[test]
-fn the_secret_of_the_user_has_what_applications_need_and_for_nodes_a_hash() {
+fn user_secret_has_connection_details_and_a_password_hash() {
     let secret = user_secret(&cluster(PLAIN), "swordfish");
     assert_eq!(secret.metadata.owner_references.unwrap()[0].uid, UID);
     let data = secret.string_data.unwrap();

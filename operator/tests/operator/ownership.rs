@@ -1,4 +1,4 @@
-//! Objects that somebody else has made under names that a cluster needs: they are left alone, and nothing else is made.
+//! Tests name conflicts with objects that the cluster does not own: they are left unchanged, and nothing else is created.
 
 use crate::fake_api::{ApiServer, UID, owner};
 use annulus_operator::apply::{ActionExecutor, ApplyError};
@@ -34,7 +34,7 @@ fn defaults() -> Defaults {
     Defaults { node_image: Some("node:1".to_owned()), operator_namespace: "default".to_owned(), user: Some(65532) }
 }
 
-/// One round for the cluster `demo`: observed, planned, applied.
+/// Observes, plans and applies once for the cluster `demo`.
 async fn round(server: &ApiServer) -> Result<(), ApplyError> {
     let cluster = cluster();
     let (client, nodes) = (server.client(), GrpcNodes { timeout: Duration::from_secs(1), credentials: None });
@@ -51,7 +51,7 @@ async fn round(server: &ApiServer) -> Result<(), ApplyError> {
 }
 
 #[tokio::test]
-async fn objects_of_somebody_else_are_left_alone_and_named() {
+async fn foreign_objects_are_reported_and_left_unchanged() {
     for (path, kind, name) in [
         ("/api/v1/namespaces/default/services/demo", "Service", "demo"),
         ("/api/v1/namespaces/default/services/demo-nodes", "Service", "demo-nodes"),
@@ -77,14 +77,14 @@ async fn objects_of_somebody_else_are_left_alone_and_named() {
     }
 }
 
-/// As a cluster leaves it that is deleted with `--cascade=orphan`.
+/// Returns an object that was left behind by a cluster deleted with `--cascade=orphan`.
 fn left(name: &str, spec: &Value) -> Value {
     let labels = json!({"annulus.dev/cluster": "demo", "app.kubernetes.io/managed-by": "annulus-operator"});
     json!({"metadata": {"name": name, "uid": "left", "resourceVersion": "7", "labels": labels}, "spec": spec})
 }
 
 #[tokio::test]
-async fn what_an_earlier_cluster_has_left_is_taken_over() {
+async fn objects_of_an_earlier_cluster_are_adopted() {
     let server = ApiServer::default();
     let service = "/api/v1/namespaces/default/services/demo";
     server.insert(service, left("demo", &json!({})));
@@ -96,9 +96,9 @@ async fn what_an_earlier_cluster_has_left_is_taken_over() {
     );
 }
 
-/// Else it would go on every night, with keys that no node takes any more.
+/// Otherwise the old `CronJob` would keep running every night, with credentials that no node accepts.
 #[tokio::test]
-async fn backups_of_an_earlier_cluster_are_taken_over_or_removed() {
+async fn backup_jobs_of_an_earlier_cluster_are_adopted_or_deleted() {
     let (cron_job, jobs_path) = ("demo-backup", "/apis/batch/v1/namespaces/default/jobs");
     for backup in [json!({"to": "s3://backups/demo", "schedule": "0 3 * * *"}), Value::Null] {
         let server = ApiServer::default();
@@ -136,7 +136,7 @@ async fn backups_of_an_earlier_cluster_are_taken_over_or_removed() {
 }
 
 #[tokio::test]
-async fn the_pods_that_an_earlier_cluster_has_left_end_before_its_keys_are_replaced() {
+async fn pods_of_an_earlier_cluster_stop_before_its_keys_are_replaced() {
     let (server, cluster) = (ApiServer::default(), cluster());
     let (authority, workload) = (
         "/api/v1/namespaces/default/secrets/demo-authority",
@@ -165,7 +165,7 @@ async fn the_pods_that_an_earlier_cluster_has_left_end_before_its_keys_are_repla
 const CLAIMS: &str = "/api/v1/namespaces/default/persistentvolumeclaims";
 
 #[tokio::test]
-async fn all_claims_of_somebody_else_are_named_at_once() {
+async fn all_foreign_pvcs_are_reported_together() {
     let server = ApiServer::default();
     server.put(&format!("{CLAIMS}/data-demo-0"), "data-demo-0", &owner("Deployment", FOREIGN));
     let of_another = json!({"annulus.dev/cluster": "other", "annulus.dev/cluster-uid": FOREIGN});
@@ -182,7 +182,7 @@ async fn all_claims_of_somebody_else_are_named_at_once() {
 }
 
 #[tokio::test]
-async fn claims_of_an_earlier_cluster_of_the_name_are_taken_and_labelled() {
+async fn pvcs_of_an_earlier_cluster_are_adopted_and_labelled() {
     let server = ApiServer::default();
     let labels = json!({"annulus.dev/cluster": "demo", "annulus.dev/cluster-uid": FOREIGN});
     for (name, labels) in [("data-demo-0", labels), ("data-demo-1", json!({}))] {
@@ -199,7 +199,7 @@ async fn claims_of_an_earlier_cluster_of_the_name_are_taken_and_labelled() {
 }
 
 #[tokio::test]
-async fn volumes_go_with_the_cluster_and_not_with_its_stateful_set() {
+async fn pvcs_are_owned_by_the_cluster_instead_of_its_stateful_set() {
     let workload = json!({
         "metadata": {"name": "demo", "uid": "workload", "ownerReferences": [owner("KeyValueCluster", UID)]},
         "spec": {"replicas": 0, "selector": {"matchLabels": {}}, "template": {}, "serviceName": ""},
@@ -247,7 +247,7 @@ async fn volumes_go_with_the_cluster_and_not_with_its_stateful_set() {
 }
 
 #[tokio::test]
-async fn an_object_that_cannot_be_read_stops_everything() {
+async fn failed_read_prevents_all_writes() {
     let (server, claim) = (ApiServer::default(), "/api/v1/namespaces/default/persistentvolumeclaims/data-demo-2");
     server.insert(claim, json!("no object"));
     let said = round(&server).await.expect_err("it cannot be read").to_string();
@@ -257,7 +257,7 @@ async fn an_object_that_cannot_be_read_stops_everything() {
 }
 
 #[tokio::test]
-async fn the_own_objects_are_written_as_the_very_ones_that_were_seen() {
+async fn existing_objects_are_applied_with_their_observed_uid() {
     let server = ApiServer::default();
     let service = "/api/v1/namespaces/default/services/demo";
     server.put(service, "demo", &owner("KeyValueCluster", UID));
@@ -270,9 +270,9 @@ async fn the_own_objects_are_written_as_the_very_ones_that_were_seen() {
     }
 }
 
-/// Somebody has set an image in it, and the spec asks for what cannot be had.
+/// The pod template was edited manually, and the API server rejects the one from the spec.
 #[tokio::test]
-async fn a_pod_template_that_is_refused_stops_nothing_else() {
+async fn rejected_pod_template_does_not_block_other_objects() {
     let (server, workload) = (ApiServer::default(), "/apis/apps/v1/namespaces/default/statefulsets/demo");
     let fields = json!({"f:spec": {"f:template": {"f:spec": {"f:containers": {}}}}});
     let edited = json!({"manager": "kubectl-set", "operation": "Update", "fieldsV1": fields});
@@ -289,9 +289,9 @@ async fn a_pod_template_that_is_refused_stops_nothing_else() {
     assert!(server.writes().iter().any(|(_, path, _)| path.ends_with("/services/demo")));
 }
 
-/// Applications have read the password, so it stays as it is; if it is lost, there is another.
+/// The password never changes, because applications have read it. A new one is generated only if the Secret is deleted.
 #[tokio::test]
-async fn the_user_is_made_once_and_anew_when_it_is_gone() {
+async fn user_secret_is_created_once_and_recreated_if_deleted() {
     let server = ApiServer::default();
     let password = || server.get(USER)["stringData"]["password"].as_str().unwrap().to_owned();
     round(&server).await.unwrap();
@@ -301,7 +301,7 @@ async fn the_user_is_made_once_and_anew_when_it_is_gone() {
         server.writes().iter().map(|(_, path, _)| path.split('/').nth_back(1).unwrap().to_owned()).collect();
     assert!(kinds.last().is_some_and(|kind| kind == "statefulsets"), "no pod is made before: {kinds:?}");
 
-    // As after an operator that has died before it made the pods.
+    // Simulates an operator crash before the StatefulSet was created.
     server.remove("/apis/apps/v1/namespaces/default/statefulsets/demo");
     round(&server).await.unwrap();
     assert_eq!(password(), first);
@@ -325,7 +325,7 @@ async fn volumes_become_owners_of_the_existing_user_secret() {
 }
 
 #[tokio::test]
-async fn the_user_stays_as_long_as_the_volumes() {
+async fn user_secret_lasts_as_long_as_the_volumes() {
     let server = ApiServer::default();
     let labels = json!({"annulus.dev/cluster": "demo", "annulus.dev/cluster-uid": FOREIGN});
     let claim = json!({"metadata": {"name": "data-demo-0", "uid": "volume", "labels": labels}, "status": {"phase": "Bound"}});
@@ -340,7 +340,7 @@ async fn the_user_stays_as_long_as_the_volumes() {
         [(json!("KeyValueCluster"), json!(UID)), (json!("PersistentVolumeClaim"), json!("volume"))]
     );
 
-    // The cluster was deleted: what Kubernetes leaves has no owner but the volume.
+    // After the cluster is deleted, the PVC is the Secret's only remaining owner.
     let mut left = made.clone();
     left["metadata"]["ownerReferences"].as_array_mut().unwrap().remove(0);
     server.insert(USER, left);

@@ -1,7 +1,8 @@
-//! A change of mind at any moment: every change while every other one runs, taken up at several points of it.
+//! Tests every pair of changes, with the second one interrupting the first at several points.
 //!
-//! The world asserts at each action that nothing goes without proof and that every listed member holds its partitions;
-//! here each pair has to end in what was wished last, and one that is taken back must not copy more than it had moved.
+//! At each action, `World` checks that nothing is removed without proof, and that every listed member has its partitions. This
+//! test also checks that the cluster converges to the last spec, and that reverting a change copies no more data than the change
+//! had copied.
 
 use crate::world::{self, PARTITIONS, World};
 use dynamo::ring::Quorums;
@@ -9,10 +10,10 @@ use dynamo::token::PartitionCount;
 use std::collections::BTreeMap;
 
 const REPLICAS: u32 = 6;
-/// Rounds of the running change before the new wish.
+/// Numbers of reconciliations after which the first change is interrupted.
 const POINTS: [u32; 7] = [1, 2, 4, 7, 12, 20, 35];
 
-/// Something that a user does to a settled cluster of six nodes with n = 3, or that happens to it.
+/// A spec change or failure that is applied to a converged cluster of six nodes with n = 3.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Change {
     Back,
@@ -51,8 +52,8 @@ const CHANGES: [Change; 14] = [
 ];
 
 impl Change {
-    /// Makes it the only wish that differs from the cluster as it was first described. What cannot be taken back, more
-    /// partitions and larger volumes, stays.
+    /// Makes this change the only difference from the initial spec. Irreversible changes, which are more partitions and larger
+    /// volumes, are kept.
     fn wish(self, world: &mut World) {
         let (partitions, volume_bytes) = (world.desired.partitions, world.desired.volume_bytes);
         world.desired = world::desired(REPLICAS, quorums(3));
@@ -82,7 +83,8 @@ impl Change {
         }
     }
 
-    /// Whether taking it back needs no more copies than it has made itself. A lower n makes none, but drops some.
+    /// Returns whether reverting this change needs no more copying than the change itself did. Lowering n does not qualify,
+    /// because it drops replicas without copying any.
     fn is_undone_by_its_copies(self) -> bool {
         !matches!(self, FactorDown | Split | LoseVolume | LoseHost)
     }
@@ -93,7 +95,7 @@ fn quorums(n: u8) -> Quorums {
     Quorums { n, r: majority, w: majority, sloppy: true }
 }
 
-/// One pair at one point. Returns the copies before and after the change of mind, in parts of the ring.
+/// Runs one pair of changes. Returns the amount of data copied before and after the second change, in parts of the ring.
 fn run(running: Change, wish: Change, rounds: u32, seed: u64) -> (u64, u64) {
     let mut world = World::new(REPLICAS, seed);
     world.settle();
@@ -102,7 +104,7 @@ fn run(running: Change, wish: Change, rounds: u32, seed: u64) -> (u64, u64) {
         world.tick();
     }
     let before = world.copied();
-    // One disk of three that hold an item may be lost while nothing is wrong with the others.
+    // Skip a second loss, because only one of a key's three replicas may be lost at a time.
     if !(matches!(running, LoseVolume | LoseHost) && matches!(wish, LoseVolume | LoseHost)) {
         wish.wish(&mut world);
     }
@@ -111,7 +113,7 @@ fn run(running: Change, wish: Change, rounds: u32, seed: u64) -> (u64, u64) {
     (before, world.copied() - before)
 }
 
-/// The cluster is as it was wished last.
+/// Checks that the cluster matches the last spec.
 fn check(world: &World, wish: Change) {
     let (desired, ring) = (&world.desired, world.ring().unwrap());
     assert_eq!(ring.quorums, desired.quorums);

@@ -1,5 +1,5 @@
-//! The chart grants what the operator uses, and no more: everything that it can do is done once, against an API server that
-//! notes the right that each request needs.
+//! Checks that the chart grants exactly the RBAC permissions that the operator uses. Every operation runs once against a fake API
+//! server, which records the permission that each request needs.
 
 use crate::fake_api::{ApiServer, UID, granted, owner};
 use crate::world::World;
@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 const CLUSTERS: &str = "/apis/annulus.dev/v1alpha1";
-/// Time for an operator to do what it should not.
+/// Minimum run time, so that the operator has a chance to make unexpected requests.
 const RUN_MIN: Duration = Duration::from_secs(2);
 const RUN_MAX: Duration = Duration::from_secs(60);
 
@@ -37,7 +37,7 @@ fn defaults() -> Defaults {
     Defaults { node_image: Some("node:1".to_owned()), operator_namespace: "default".to_owned(), user: Some(65532) }
 }
 
-/// Has the server know a cluster.
+/// Stores a cluster in the fake API server.
 fn serve(server: &ApiServer, cluster: &KeyValueCluster) {
     let path = format!("{CLUSTERS}/namespaces/default/keyvalueclusters/demo");
     server.insert(&path, serde_json::to_value(cluster).unwrap());
@@ -46,10 +46,10 @@ fn serve(server: &ApiServer, cluster: &KeyValueCluster) {
     server.insert(&format!("{CLUSTERS}/keyvalueclusters"), list);
 }
 
-/// Watches, and whatever a round does of itself.
+/// Exercises the watches and the requests of a normal reconciliation.
 async fn operate(server: &ApiServer) {
     serve(server, &cluster(json!({})));
-    // Credentials that lack something are replaced.
+    // Incomplete credentials are replaced, which exercises updating a Secret.
     let secret = "/api/v1/namespaces/default/secrets/demo-peers";
     server.put(secret, "demo-peers", &owner("KeyValueCluster", UID));
     let user = json!({
@@ -58,14 +58,13 @@ async fn operate(server: &ApiServer) {
     });
     let list = json!({"kind": "List", "apiVersion": "v1", "metadata": {"resourceVersion": "1"}, "items": [user]});
     server.insert(&format!("{CLUSTERS}/keyvalueusers"), list);
-    // Only a running operator uses these.
+    // Only a running operator uses these permissions.
     let mut awaited = granted();
     awaited.retain(|(resource, verb)| *verb == "watch" || resource == "secrets" || resource.ends_with("/status"));
     run(server, |_| server.rights_used().is_superset(&awaited)).await;
 }
 
-/// Runs an operator for a while, and on a busy machine until it has done enough. `is_enough` is given what it has counted, which is
-/// also returned.
+/// Runs an operator for at least `RUN_MIN`, and on a busy machine until `is_enough` accepts its metrics. Returns the metrics.
 async fn run(server: &ApiServer, is_enough: impl Fn(&str) -> bool) -> String {
     let (timeout, metrics) = (Duration::from_millis(100), Arc::new(Metrics::default()));
     let mut operator = Operator::new(server.client(), timeout, defaults(), metrics.clone());
@@ -83,9 +82,9 @@ async fn run(server: &ApiServer, is_enough: impl Fn(&str) -> bool) -> String {
     metrics.text().unwrap()
 }
 
-/// An alert tells of clusters of which all rounds fail, as with the rights of an earlier release.
+/// An alert detects clusters whose reconciliations all fail, for example with the RBAC roles of an earlier release.
 #[tokio::test]
-async fn rounds_that_cannot_read_the_cluster_count_as_failed() {
+async fn failure_to_read_the_cluster_counts_as_a_reconcile_error() {
     let server = ApiServer::default();
     let list = json!({
         "kind": "List", "apiVersion": "v1", "metadata": {"resourceVersion": "1"}, "items": [cluster(json!({}))],
@@ -102,15 +101,15 @@ async fn rounds_that_cannot_read_the_cluster_count_as_failed() {
     assert_eq!(count(&counted, "reconciles"), count(&counted, "reconcile_errors"));
 }
 
-/// While each round has something else to do, as in a rebalance, other objects are not written again.
+/// While each reconciliation has another action to perform, as in a rebalance, unchanged objects are not rewritten.
 #[tokio::test]
-async fn the_schedule_of_backups_is_not_written_in_each_round() {
+async fn cron_job_is_not_rewritten_in_each_reconciliation() {
     let server = ApiServer::default();
     let backup = json!({"to": "s3://backups/demo", "schedule": "0 3 * * *"});
     serve(&server, &cluster(json!({"backup": backup})));
     let writes = |end: &str| server.writes().iter().filter(|(_, path, _)| path.ends_with(end)).count();
     run(&server, |_| writes("/cronjobs/demo-backup") > 0).await;
-    // Labelled in each round, since the list stays as it is.
+    // The pod is relabelled in each reconciliation, because the fake list never changes.
     let node = json!({"name": "node", "args": ["--cluster", UID]});
     let pods = json!([{"metadata": {"name": "astray", "uid": "7"}, "spec": {"containers": [node]}}]);
     let list = json!({"kind": "List", "apiVersion": "v1", "metadata": {"resourceVersion": "1"}, "items": pods});
@@ -121,7 +120,7 @@ async fn the_schedule_of_backups_is_not_written_in_each_round() {
     assert_eq!(writes("/cronjobs/demo-backup"), before + 1, "by another operator, once");
 }
 
-/// What rings are signed with.
+/// Returns credentials that can sign rings.
 fn credentials() -> Credentials {
     let (authority, signer) = (Authority::create(UID, UnixTime::now()).unwrap(), RingSigner::create().unwrap());
     let subject = Subject { role: Role::Node, dns_names: Vec::new(), addresses: Vec::new() };
@@ -130,7 +129,7 @@ fn credentials() -> Credentials {
     Credentials::new(UID, &authority, signer, &members, now).unwrap()
 }
 
-/// One planned action.
+/// Executes one action.
 async fn act(server: &ApiServer, spec: Value, action: Action) {
     let nodes = GrpcNodes { timeout: Duration::from_millis(100), credentials: Some(Arc::new(credentials())) };
     let client = server.client();
@@ -140,13 +139,13 @@ async fn act(server: &ApiServer, spec: Value, action: Action) {
     let hands = ActionExecutor { client: &client, nodes: &nodes, cluster: &cluster, seen: &seen, built: &built };
     let code = action.code();
     let plan = Plan { action: Some(action), ..Plan::default() };
-    // What it comes to does not matter here, but that it was tried.
+    // Only the attempted requests matter here, not the result.
     if let Err(error) = hands.apply(&plan).await {
         println!("{code}: {error}");
     }
 }
 
-/// Backups that are asked for, and no longer are.
+/// Creates the backup Jobs, and deletes them again.
 async fn back_up(server: &ApiServer) {
     let nodes = GrpcNodes { timeout: Duration::from_millis(100), credentials: None };
     let (client, backup) =
@@ -165,7 +164,7 @@ async fn back_up(server: &ApiServer) {
     assert!(left.cron_job.is_none());
 }
 
-/// A pod that has no host, and whose volume may be out of reach; and one that runs in a zone.
+/// Adds an unschedulable pod whose volume may be unreachable, and a pod on a host whose zone must be read.
 fn pods_in_trouble(server: &ApiServer) {
     let list = |items: Value| json!({"kind": "List", "apiVersion": "v1", "metadata": {}, "items": items});
     let unscheduled =
@@ -179,7 +178,7 @@ fn pods_in_trouble(server: &ApiServer) {
     server.insert("/api/v1/namespaces/default/persistentvolumeclaims", list(claims));
 }
 
-/// Objects that a cluster has left when it was deleted with `--cascade=orphan` get a new owner.
+/// Adopts objects that were left behind by a cluster deleted with `--cascade=orphan`.
 async fn adopt(server: &ApiServer) {
     let labels = json!({"annulus.dev/cluster": "demo", "app.kubernetes.io/managed-by": "annulus-operator"});
     for (kind, name) in [
@@ -198,7 +197,7 @@ async fn adopt(server: &ApiServer) {
 }
 
 #[tokio::test]
-async fn rights_granted_are_rights_used() {
+async fn chart_grants_exactly_the_permissions_in_use() {
     let server = ApiServer::default();
     operate(&server).await;
     pods_in_trouble(&server);
@@ -224,7 +223,7 @@ async fn rights_granted_are_rights_used() {
     ] {
         act(&server, zones.clone(), action).await;
     }
-    // A certificate is ordered, and no longer wanted after.
+    // Request a certificate, and then remove it from the spec.
     let issuer = json!({"tls": {"issuerRef": {"name": "company"}}});
     act(&server, issuer, Action::ApplyObjects { replicas: 3, proven: proven.clone() }).await;
     let policy = "/apis/networking.k8s.io/v1/namespaces/default/networkpolicies/demo";
@@ -242,7 +241,7 @@ async fn rights_granted_are_rights_used() {
     assert!(missing.is_empty() && needless.is_empty(), "missing: {missing:?}\nneedless: {needless:?}");
 }
 
-/// The same Event twice: the second time it is changed.
+/// Publishes an Event twice, so that it is created and then patched.
 async fn tell(server: &ApiServer) {
     let reporter = Reporter { controller: "test".to_owned(), instance: Some("test".to_owned()) };
     let recorder = Recorder::new(server.client(), reporter);

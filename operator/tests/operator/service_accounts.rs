@@ -1,5 +1,5 @@
-//! What nodes and applications need for logins by `ServiceAccount`: the API server's keys, and the authority's certificate where the
-//! accounts are.
+//! Tests the prerequisites of `ServiceAccount` logins: nodes get the API server's keys, and the accounts' namespaces get the CA
+//! certificate.
 
 use crate::fake_api::{ApiServer, UID};
 use annulus_operator::crd::KeyValueCluster;
@@ -19,7 +19,7 @@ fn cluster(spec: Value) -> KeyValueCluster {
         .unwrap()
 }
 
-/// The file of keys that nodes get.
+/// Returns the nodes' token keys file.
 fn file(server: &ApiServer) -> Value {
     let data: Option<ByteString> =
         serde_json::from_value(server.get(PEERS)["data"]["service-accounts.json"].take()).unwrap();
@@ -27,7 +27,7 @@ fn file(server: &ApiServer) -> Value {
 }
 
 #[tokio::test]
-async fn nodes_get_the_keys_of_the_api_server_and_keep_them() {
+async fn token_keys_are_updated_and_kept_if_discovery_fails() {
     let (server, cluster) = (ApiServer::default(), cluster(json!({"storage": {"size": "1Gi"}})));
     let look = async || ensure(&server.client(), &cluster, None, None).await.map(drop).unwrap();
     look().await;
@@ -56,7 +56,7 @@ async fn nodes_get_the_keys_of_the_api_server_and_keep_them() {
 }
 
 #[tokio::test]
-async fn namespaces_of_accounts_with_rights_get_the_certificate() {
+async fn namespaces_of_service_account_users_get_the_ca_certificate() {
     let server = ApiServer::default();
     let cluster = cluster(json!({"storage": {"size": "1Gi"}, "auth": {"secretName": "users"}}));
     let users = ByteString(b"user system:serviceaccount:search:web on ~web:* +@all".to_vec());
@@ -65,7 +65,7 @@ async fn namespaces_of_accounts_with_rights_get_the_certificate() {
     for _ in 0..2 {
         ensure(&server.client(), &cluster, None, None).await.unwrap();
         assert_eq!(certificate(COPY), certificate("/api/v1/namespaces/default/configmaps/demo-ca"));
-        // Another authority, so that the next look has something to change.
+        // Force a new CA, so that the next pass has to update the copy.
         server.remove("/api/v1/namespaces/default/secrets/demo-authority");
     }
     let mut foreign = server.get(COPY);

@@ -1,4 +1,4 @@
-//! The status says what was observed and done: followed through a scale out, a silence and a refused spec.
+//! Tests the status in scenarios such as scaling out, unresponsive nodes and an invalid spec.
 
 use crate::world::{PARTITIONS, World};
 use annulus_operator::crd::{
@@ -15,7 +15,7 @@ use dynamo::token::HashKey;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
 
-/// The status that a round in this world would write, on top of the one before.
+/// Computes the status that a reconciliation would write, based on the previous one, and stores it in `cluster`.
 fn look(world: &World, cluster: &mut KeyValueCluster, second: i64) -> KeyValueClusterStatus {
     let observed = world.observe();
     let plan = plan(&world.desired, &observed, HashKey([0; 16]));
@@ -89,7 +89,7 @@ fn condition<'a>(status: &'a KeyValueClusterStatus, type_: &str) -> (&'a str, &'
 }
 
 #[test]
-fn a_scale_out_is_accounted_for() {
+fn status_tracks_the_progress_of_a_scale_out() {
     let (mut world, mut cluster) = (World::new(3, 1), cluster());
     world.settle();
     let before = look(&world, &mut cluster, 100);
@@ -115,7 +115,7 @@ fn a_scale_out_is_accounted_for() {
     assert_eq!(begun.bytes_before, 3 * 1000 * i64::from(PARTITIONS));
     assert_eq!(begun.bytes_total, 1000 * i64::from(moves));
 
-    // Another operator that knows nothing but the objects says the same of the beginning.
+    // Later reconciliations have only the objects to go by, and must report the same initial values.
     for second in 111..1000 {
         world.tick();
         let now = look(&world, &mut cluster, second);
@@ -136,9 +136,9 @@ fn a_scale_out_is_accounted_for() {
     assert_eq!(after.ring.unwrap().members, 5);
 }
 
-/// While n grows, lists are longer than those the bytes were counted in; what is to be moved stays what it was.
+/// While n grows, the preference lists get longer than when the bytes were counted. The estimate must not change.
 #[test]
-fn what_a_rise_of_n_moves_is_estimated_once() {
+fn bytes_to_move_are_estimated_once_when_replication_factor_grows() {
     let (mut world, mut cluster) = (World::new(5, 3), cluster());
     world.settle();
     look(&world, &mut cluster, 100);
@@ -161,9 +161,9 @@ fn what_a_rise_of_n_moves_is_estimated_once() {
     assert_eq!((last.bytes_moved, last.bytes_minimum), (begun.bytes_total, begun.bytes_minimum));
 }
 
-/// It has a field without an effect, and a status with a name that is another today.
+/// The resource has a deprecated spec field, and a status field under its old name.
 #[test]
-fn a_resource_of_an_earlier_release_is_taken_up() {
+fn resource_from_an_earlier_release_is_supported() {
     let (mut world, mut cluster) = (World::new(3, 1), cluster());
     world.settle();
     world.desired.replicas = 5;
@@ -182,9 +182,9 @@ fn a_resource_of_an_earlier_release_is_taken_up() {
     assert_eq!((goes_on.target_epoch, goes_on.since), (begun.target_epoch, begun.target_epoch));
 }
 
-/// Whoever does not answer when it begins has data all the same.
+/// The estimate must include the data of nodes that are unresponsive when the rebalance starts.
 #[test]
-fn what_moves_is_estimated_from_those_that_answer() {
+fn bytes_to_move_are_extrapolated_from_responding_nodes() {
     let (mut world, mut cluster) = (World::new(3, 1), cluster());
     world.settle();
     world.desired.replicas = 5;
@@ -198,9 +198,9 @@ fn what_moves_is_estimated_from_those_that_answer() {
     assert_eq!(begun.bytes_total, 1000 * i64::from(moves));
 }
 
-/// What is written again every now and then is no news to whoever watches.
+/// The periodic reapply must not show up as a status change.
 #[test]
-fn writing_the_same_objects_again_is_no_progress() {
+fn reapplying_unchanged_objects_is_not_reported_as_progress() {
     let (mut world, mut cluster) = (World::new(3, 1), cluster());
     world.settle();
     let mut observed = world.observe();
@@ -217,7 +217,7 @@ fn writing_the_same_objects_again_is_no_progress() {
 }
 
 #[test]
-fn silence_degrades_and_one_of_three_leaves_quorums() {
+fn one_unresponsive_node_is_degraded_and_two_are_unavailable() {
     let (mut world, mut cluster) = (World::new(3, 1), cluster());
     world.settle();
     look(&world, &mut cluster, 100);
@@ -251,7 +251,7 @@ fn an_event_names_the_pods_that_are_removed() {
     }
 }
 
-/// A ring in the status proves that there has been one, so it must outlive the `ConfigMap`.
+/// The ring in the status proves that the cluster has had one, so it must outlive the `ConfigMap`.
 #[test]
 fn a_lost_ring_stays_in_the_status() {
     let (mut world, mut cluster) = (World::new(3, 1), cluster());
@@ -266,7 +266,7 @@ fn a_lost_ring_stays_in_the_status() {
     assert_eq!(condition(&look(&world, &mut cluster, 102), "Available"), ("False", "NoRing", 102));
 }
 
-/// Argo CD turns red otherwise, with each upgrade.
+/// Otherwise Argo CD would show the cluster as degraded during each upgrade.
 #[test]
 fn a_node_that_restarts_does_not_degrade_the_cluster() {
     let (mut world, mut cluster) = (World::new(3, 1), cluster());
@@ -302,9 +302,9 @@ fn a_node_that_restarts_does_not_degrade_the_cluster() {
     assert_eq!(of_pods(&|pods| lost(&mut pods[1])), degraded);
 }
 
-/// What its pod runs on meanwhile is not the member's.
+/// A volume that its pod uses in the meantime is not the member's volume.
 #[test]
-fn the_volume_of_a_member_is_noted_until_its_place_is_taken() {
+fn member_volume_stays_in_the_status_until_the_member_is_replaced() {
     let (mut world, mut cluster) = (World::new(3, 1), cluster());
     world.settle();
     let before = look(&world, &mut cluster, 100).volumes;
@@ -322,7 +322,7 @@ fn the_volume_of_a_member_is_noted_until_its_place_is_taken() {
 }
 
 #[test]
-fn volumes_that_a_new_cluster_has_not_taken_are_told_of() {
+fn volumes_that_a_new_cluster_did_not_adopt_are_reported() {
     let (mut world, mut cluster) = (World::new(3, 1), cluster());
     cluster.metadata.namespace = Some("shop".to_owned());
     let left = ["old-0".to_owned(), "old-1".to_owned()];
@@ -342,7 +342,7 @@ fn volumes_that_a_new_cluster_has_not_taken_are_told_of() {
 }
 
 #[test]
-fn an_open_cluster_says_so() {
+fn disabled_authentication_is_reported() {
     let (mut world, mut cluster) = (World::new(3, 1), cluster());
     world.settle();
     let found = look(&world, &mut cluster, 100);
@@ -355,7 +355,7 @@ fn an_open_cluster_says_so() {
 }
 
 #[test]
-fn a_certificate_that_cannot_be_used_is_told() {
+fn invalid_certificate_is_reported() {
     let (mut world, mut cluster) = (World::new(3, 1), cluster());
     world.settle();
     let found = look(&world, &mut cluster, 100);
@@ -371,7 +371,7 @@ fn a_certificate_that_cannot_be_used_is_told() {
 }
 
 #[test]
-fn users_that_cannot_be_used_are_told() {
+fn invalid_users_file_is_reported() {
     let (mut world, mut cluster) = (World::new(3, 1), cluster());
     world.settle();
     assert_eq!(condition(&look(&world, &mut cluster, 100), "UsersValid"), ("True", "UsersInUse", 100));
@@ -386,9 +386,9 @@ fn users_that_cannot_be_used_are_told() {
     assert!(said.ends_with("until users.acl in Secret mine is corrected"), "{said}");
 }
 
-/// The Service selects no pod until then, so that every connection is refused.
+/// During the restore, the Service selects no pods, so all connections are refused.
 #[test]
-fn clients_that_wait_for_a_restore_are_told_why() {
+fn conditions_explain_why_a_restore_blocks_clients() {
     let (mut world, mut cluster) = (World::new(3, 1), cluster());
     cluster.spec.restore = Some(Restore { from: "redis://old".to_owned(), ..Restore::default() });
     world.settle();
@@ -408,9 +408,9 @@ fn clients_that_wait_for_a_restore_are_told_why() {
     }
 }
 
-/// Else Argo CD would never settle.
+/// Otherwise Argo CD would never report a standby as healthy.
 #[test]
-fn a_cluster_that_follows_is_ready_and_not_available() {
+fn standby_is_ready_but_not_available() {
     let (mut world, mut cluster) = (World::new(3, 1), cluster());
     world.settle();
     cluster.spec.restore =
@@ -450,7 +450,7 @@ fn the_last_backup_before_a_loss_stays_in_the_status() {
 }
 
 #[test]
-fn a_refused_spec_says_so() {
+fn invalid_spec_is_reported() {
     let (mut world, mut cluster) = (World::new(3, 1), cluster());
     world.settle();
     let now = look_with(&world, &mut cluster, 100, &Plan::default(), Some(&Invalid::NoImage));
@@ -463,9 +463,9 @@ const ALERTS: &str = include_str!("../../../charts/annulus/files/alerts.yaml");
 const PAGE: &str = include_str!("../../../docs/reference/status.md");
 const REASONS: &str = include_str!("../../../planner/src/reason.rs");
 
-/// What only a person can mend is marked as that in the reference, and has an alert.
+/// Each reason that needs manual action is marked as such in the reference, and has an alert.
 #[test]
-fn whatever_a_person_has_to_do_is_told_in_all_ways() {
+fn reasons_that_need_manual_action_are_documented_and_have_alerts() {
     let part = |start: &str| REASONS.split_once(start).unwrap().1.split_once("\n    }\n").unwrap().0;
     let (codes, helpless) = (part("pub fn code("), part("pub fn needs_help("));
     let codes = codes.lines().filter_map(|line| line.trim().strip_prefix("Self::")?.split_once(" => \""));
@@ -478,7 +478,7 @@ fn whatever_a_person_has_to_do_is_told_in_all_ways() {
         checked += usize::from(has_help);
     }
     assert!(checked > 10);
-    // One alert is about all of them, but for those that have their own.
+    // One alert covers all these reasons, except those that have their own.
     let others = ALERTS.split_once(r#"{needs_help="true",reason!~""#).unwrap().1.split_once('"').unwrap().0;
     for code in others.split('|') {
         assert!(ALERTS.contains(&format!("- alert: Annulus{code}\n")), "no alert tells of {code}");

@@ -1,5 +1,5 @@
-//! The ring's `ConfigMap` is believed when the operator has signed it, through all changes of its keys. Who may write ConfigMaps
-//! does not thereby decide which ring the nodes get.
+//! The ring's `ConfigMap` is trusted only with the operator's signature, including across key rotations. Permission to write
+//! ConfigMaps therefore gives no control over the nodes' ring.
 
 use crate::fake_api::{ApiServer, UID};
 use crate::world::World;
@@ -33,20 +33,20 @@ fn cluster(annotations: &Value) -> KeyValueCluster {
     .unwrap()
 }
 
-/// How an operator that has just started speaks to the nodes.
+/// Returns the node client of a freshly started operator.
 async fn nodes(server: &ApiServer, cluster: &KeyValueCluster) -> GrpcNodes {
     let credentials = ensure(&server.client(), cluster, None, None).await.unwrap();
     GrpcNodes { timeout: Duration::from_secs(1), credentials: Some(Arc::new(credentials)) }
 }
 
-/// What such an operator observes.
+/// Returns the observations of a freshly started operator.
 async fn look(server: &ApiServer, annotations: &Value) -> Observed {
     let cluster = cluster(annotations);
     let nodes = nodes(server, &cluster).await;
     observe(&server.client(), &nodes, &cluster, None).await.unwrap().observed
 }
 
-/// A server with a published ring.
+/// Returns a fake API server with a published ring.
 async fn published() -> (ApiServer, Ring) {
     let (server, cluster, mut world) = (ApiServer::default(), cluster(&json!({})), World::new(3, 1));
     world.settle();
@@ -58,14 +58,14 @@ async fn published() -> (ApiServer, Ring) {
 }
 
 #[tokio::test]
-async fn a_ring_that_somebody_else_has_written_is_not_taken() {
+async fn forged_ring_in_the_config_map_is_rejected() {
     let (server, ring) = published().await;
     let mut found = server.get(RING);
     let forged = Ring { epoch: ring.epoch + 1, hash_key: HashKey([7; 16]), ..ring.clone() };
     assert!(from_json(to_json(&forged).as_bytes()).is_ok());
     found["data"][RING_KEY] = json!(to_json(&forged));
     server.insert(RING, found);
-    // The annotation is about the rings that nodes hold.
+    // The annotation applies only to the nodes' rings, not to the ConfigMap.
     for annotations in [json!({}), json!({"annulus.dev/trust-rings": "true"})] {
         let observed = look(&server, &annotations).await;
         assert!(matches!(observed.stored, StoredRing::Damaged { .. }), "{:?}", observed.stored);
@@ -80,9 +80,9 @@ async fn a_ring_that_somebody_else_has_written_is_not_taken() {
     }
 }
 
-/// Applications that have read the password before are refused soon.
+/// Applications that use the old password will soon be rejected.
 #[tokio::test]
-async fn a_new_password_for_a_deleted_one_is_told_of() {
+async fn regenerated_password_is_reported() {
     let (server, ring) = published().await;
     let (client, cluster) = (server.client(), cluster(&json!({})));
     let nodes = nodes(&server, &cluster).await;
@@ -112,9 +112,9 @@ async fn a_new_password_for_a_deleted_one_is_told_of() {
     assert!(said.contains("Secret demo-user. It was deleted, and has a new password since 20"), "{said}");
 }
 
-/// Nodes take up a Secret one after the other, so the first that do must be let in by the others.
+/// Nodes reload a Secret at different times, so those that reload first must still be accepted by the others.
 #[tokio::test]
-async fn nodes_stay_together_when_all_secrets_are_deleted() {
+async fn nodes_stay_connected_when_all_secrets_are_deleted() {
     let (server, ring) = published().await;
     let cluster = cluster(&json!({}));
     let before = ensure(&server.client(), &cluster, None, None).await.unwrap();
@@ -125,15 +125,15 @@ async fn nodes_stay_together_when_all_secrets_are_deleted() {
     let after = ensure(&server.client(), &cluster, None, Some(&before)).await.unwrap();
     assert!(after.authority_is_new && after.members.authorities.ends_with(&before.members.authorities));
     assert_eq!(after.members.certificate, before.members.certificate);
-    // Another operator, which has not seen them, goes on from the Secret.
+    // A new operator, which has never seen the old credentials, continues from the Secret.
     let observed = look(&server, &json!({})).await;
     assert_eq!(observed.ring(), Some(&ring));
 }
 
 #[tokio::test]
-async fn a_ring_outlives_the_key_that_has_signed_it() {
+async fn ring_stays_valid_after_its_signing_key_is_rotated() {
     let (server, ring) = published().await;
-    // Another authority; and then nodes are given credentials in which nothing is left of the one before.
+    // First rotate the CA, and then give the nodes credentials without any of the old keys.
     for lost in [AUTHORITY, PEERS] {
         server.remove(lost);
         let observed = look(&server, &json!({})).await;

@@ -1,4 +1,4 @@
-//! `KeyValueUser`s in; Secrets, a file for the nodes and statuses out. The test stands in for the nodes.
+//! Tests how `KeyValueUser`s are reconciled into Secrets, the nodes' users file and statuses. The tests simulate the nodes.
 
 use crate::fake_api::{ApiServer, UID, owner};
 use annulus_operator::build::{Defaults, sha256};
@@ -26,7 +26,7 @@ struct Stage {
 }
 
 impl Stage {
-    /// The cluster `demo` in the namespace `stores`, which lets in users of `team-a`.
+    /// Creates the cluster `demo` in the namespace `stores`, which admits users from `team-a`.
     fn new() -> Self {
         let server = ApiServer::default();
         let namespaces = json!([{"name": "team-a", "keyPrefix": "shop:"}]);
@@ -50,7 +50,7 @@ impl Stage {
         }));
     }
 
-    /// Has the operator look at all users; returns the reasons of their conditions.
+    /// Reconciles all users, and returns the reason of each one's condition.
     async fn look(&mut self) -> Vec<String> {
         let list = |items: Value| json!({"kind": "List", "apiVersion": "v1", "metadata": {}, "items": items});
         self.server.insert(&format!("{API}/keyvalueclusters"), list(json!([self.cluster])));
@@ -72,7 +72,7 @@ impl Stage {
         self.users.iter().map(reason).collect()
     }
 
-    /// What a Secret has under a key.
+    /// Returns an entry of a Secret.
     fn read(&self, path: &str, key: &str) -> String {
         let value = self.server.get(path)["data"][key].take();
         let value: Option<ByteString> = serde_json::from_value(value).unwrap();
@@ -91,7 +91,7 @@ impl Stage {
             .any(|(_, written, secret)| *written == path && secret["metadata"]["name"] == format!("{name}-kvuser"))
     }
 
-    /// Nodes read what they were told. They do not know `+nonsense`.
+    /// Simulates nodes loading the users file, and returns the file. They reject the rule `+nonsense`.
     fn nodes_read(&self) -> String {
         let file = self.read(PEERS, "users.acl");
         let refused = file.lines().filter(|line| line.contains("+nonsense"));
@@ -104,7 +104,7 @@ impl Stage {
 }
 
 #[tokio::test]
-async fn users_get_rights_where_the_cluster_lets_them_in() {
+async fn only_users_that_the_cluster_admits_get_permissions() {
     let mut stage = Stage::new();
     stage.add("stores", "admin", "~* &* +@all");
     stage.add("team-a", "shop", "~shop:* +@all");
@@ -142,7 +142,7 @@ async fn users_get_rights_where_the_cluster_lets_them_in() {
 }
 
 #[tokio::test]
-async fn users_are_changed_and_go_one_by_one() {
+async fn users_are_updated_and_deleted_independently() {
     let mut stage = Stage::new();
     stage.add("stores", "one", "~one:* +@all");
     stage.add("stores", "two", "~two:* +@all");
@@ -150,7 +150,7 @@ async fn users_are_changed_and_go_one_by_one() {
     stage.nodes_read();
     assert_eq!(stage.look().await, ["InForce", "InForce"]);
 
-    // Another password: both work while applications restart.
+    // Rotate a password: both are valid while applications restart.
     let (secret, first) = ("/api/v1/namespaces/stores/secrets/two-kvuser", stage.password("stores", "two"));
     stage.server.remove(secret);
     assert_eq!(stage.look().await, ["InForce", "Pending"], "the other one is as it was");
@@ -176,7 +176,7 @@ async fn users_are_changed_and_go_one_by_one() {
 }
 
 #[tokio::test]
-async fn what_is_not_known_stays_as_it_is() {
+async fn foreign_secrets_and_users_of_unreadable_namespaces_are_left_unchanged() {
     let mut stage = Stage::new();
     stage.add("team-a", "shop", "~shop:* +@all");
     let foreign = json!({"metadata": {"name": "shop-kvuser", "resourceVersion": "1"}, "data": {}});
@@ -230,7 +230,7 @@ async fn one_namespace_cannot_displace_the_users_of_another() {
         assert_eq!(line_of(&after, login), line_of(&before, login));
     }
 
-    // The other namespace still has its share, and a refused user can still change its password.
+    // The other namespace still has its share, and a rejected user can still rotate its password.
     stage.add("team-b", "new", &long_rules());
     stage.add("team-a", "new", &long_rules());
     stage.server.remove("/api/v1/namespaces/team-a/secrets/user-65-kvuser");
@@ -269,7 +269,7 @@ async fn a_user_is_revoked_when_its_deletion_starts() {
     assert_eq!(stage.nodes_read(), "");
 }
 
-/// As after a restore by Velero, which removes owner references and gives the user a new UID.
+/// Simulates a restore by Velero, which removes owner references and gives the user a new UID.
 #[tokio::test]
 async fn a_secret_without_an_owner_is_adopted_with_its_password() {
     let mut stage = Stage::new();
@@ -317,9 +317,9 @@ fn rules_of(namespace: &str, text: &str) -> Result<String, NotReady> {
     rules(&cluster(), &user(namespace, text))
 }
 
-/// While the users of a namespace, or their Secrets, cannot be read.
+/// This must hold even while a namespace's users or their Secrets cannot be read.
 #[test]
-fn no_user_keeps_rights_that_the_cluster_has_taken_away() {
+fn no_user_keeps_permissions_that_the_cluster_has_revoked() {
     let line_of = |namespace: &str, text: &str| format!("user {namespace}.shop on {text} #1 #2");
     let kept = rules_of("kept", "~shop:* +@all").unwrap();
     for (namespace, text) in [("stores", "~* +@all"), ("free", "~* +@all"), ("kept", &kept)] {
@@ -332,7 +332,7 @@ fn no_user_keeps_rights_that_the_cluster_has_taken_away() {
 }
 
 #[test]
-fn only_namespaces_that_the_cluster_names_get_rights() {
+fn only_listed_namespaces_get_permissions() {
     for namespace in ["stores", "free"] {
         assert_eq!(rules_of(namespace, "allkeys\n +@all ").unwrap(), "allkeys +@all");
     }
@@ -340,7 +340,7 @@ fn only_namespaces_that_the_cluster_names_get_rights() {
 }
 
 #[test]
-fn users_of_a_namespace_are_kept_to_its_keys() {
+fn users_are_restricted_to_the_key_prefix_of_their_namespace() {
     let kept = rules_of("kept", "~shop:* %R~shop:a %rw~shop: &shop:* resetkeys +@all").unwrap();
     let expected =
         "~shop:* %R~shop:a %rw~shop: &shop:* resetkeys +@all -@admin -flushall -flushdb -function -script|flush";
@@ -351,7 +351,7 @@ fn users_of_a_namespace_are_kept_to_its_keys() {
 }
 
 #[test]
-fn rules_are_about_keys_channels_and_commands_alone() {
+fn rules_may_cover_only_keys_channels_and_commands() {
     for rule in
         ["on", "off", "nopass", ">secret", "#12", "resetpass", "reset", "(~x)", "%R", "~x\nuser default nopass"]
     {
@@ -360,7 +360,7 @@ fn rules_are_about_keys_channels_and_commands_alone() {
 }
 
 #[test]
-fn the_password_before_works_for_a_while() {
+fn previous_password_stays_valid_during_the_overlap() {
     let (user, at) = (user("a", ""), |second| Timestamp::from_second(second).unwrap());
     let told = |password: &str, set_at, before: Option<&str>, now| {
         line(&user, "~* +@all", password, at(set_at), before, at(now))

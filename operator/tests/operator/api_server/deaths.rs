@@ -1,5 +1,5 @@
-//! The operator dies after any of its writes, is refused and misunderstood, or acts twice: the same end, and nothing goes
-//! without proof.
+//! Fault injection: the operator crashes after any write, its requests fail, or two operators run at once. The cluster must still
+//! converge, and nothing may be removed without proof.
 
 use super::fate::Fate;
 use super::stage::{NAME, Stage};
@@ -8,8 +8,8 @@ use kube::api::DeleteParams;
 use serde_json::{Value, json};
 use std::time::Instant;
 
-/// There and back, so that each can be done again and again, and after how many writes each time one more is made before
-/// the operator dies.
+/// Returns reversible spec changes, so that each can be repeated: a description, the change, its inverse, and the stride between
+/// crash points, in writes.
 fn transitions() -> [(&'static str, Value, Value, usize); 4] {
     [
         ("scale 3 <-> 4, volumes deleted", json!({"replicas": 4}), json!({"replicas": 3}), 1),
@@ -24,7 +24,8 @@ fn transitions() -> [(&'static str, Value, Value, usize); 4] {
     ]
 }
 
-/// One transition with an operator that dies after so many writes, finished by another. Returns the writes of the first.
+/// Applies a spec change with an operator that crashes after `writes` writes, and lets a second operator finish. Returns the
+/// first operator's number of writes.
 async fn interrupted(stage: &mut Stage, wish: &Value, writes: u64) -> u64 {
     let fate = Fate::dies_after(writes);
     stage.operate(&fate).await;
@@ -42,7 +43,7 @@ async fn interrupted(stage: &mut Stage, wish: &Value, writes: u64) -> u64 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs KUBECONFIG to name an API server with the CRD applied"]
-async fn an_operator_that_dies_after_any_write_is_replaced_by_one_that_goes_on() {
+async fn operator_crash_after_any_write_is_recovered_by_its_replacement() {
     let mut stage = Stage::new().await;
     stage.create(json!({})).await;
     stage.operate(&Fate::kind()).await;
@@ -54,7 +55,7 @@ async fn an_operator_that_dies_after_any_write_is_replaced_by_one_that_goes_on()
         for writes in (1..).step_by(stride) {
             let made = interrupted(&mut stage, &there, writes).await;
             let made_back = interrupted(&mut stage, &back, writes).await;
-            // Neither got as far as that: there is no further write to die after.
+            // Neither direction reached this crash point, so all of them have been covered.
             if made < writes && made_back < writes {
                 break;
             }
@@ -67,10 +68,10 @@ async fn an_operator_that_dies_after_any_write_is_replaced_by_one_that_goes_on()
     stage.end().await;
 }
 
-/// The cluster is made by operators that die, and its ring is lost on the way.
+/// The operator crashes at each step of creating the cluster, and the ring's `ConfigMap` is then deleted.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs KUBECONFIG to name an API server with the CRD applied"]
-async fn a_cluster_is_made_and_its_ring_restored_by_operators_that_die() {
+async fn cluster_is_created_and_ring_restored_despite_operator_crashes() {
     for writes in 1.. {
         let mut stage = Stage::new().await;
         let fate = Fate::dies_after(writes);
@@ -99,10 +100,10 @@ async fn a_cluster_is_made_and_its_ring_restored_by_operators_that_die() {
     }
 }
 
-/// A tenth of all requests fails, for both of two operators that act at the same time.
+/// Two operators run concurrently, and 10% of each one's requests fail.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs KUBECONFIG to name an API server with the CRD applied"]
-async fn two_operators_and_an_unreliable_api_server() {
+async fn two_operators_converge_with_an_unreliable_api_server() {
     let mut stage = Stage::new().await;
     stage.create(json!({})).await;
     let (one, other) = (Fate::unreliable(1, 0.1), Fate::unreliable(2, 0.1));

@@ -1,5 +1,5 @@
-//! What may happen between the operator and the API server: a layer of the operator's client that counts what is written,
-//! has the operator die after a write, and has requests fail, before they are carried out or after.
+//! Fault injection between the operator and the API server. This client middleware counts writes, crashes the operator after a
+//! given write, and fails requests before or after they are executed.
 
 use super::stage::NAME;
 use futures::future::BoxFuture;
@@ -16,35 +16,35 @@ use std::task::{Context, Poll};
 use tokio::sync::watch;
 use tower::{BoxError, Layer, Service};
 
-/// What happens to one operator's requests.
+/// The faults to inject into one operator's requests.
 #[derive(Clone)]
 pub struct Fate(Arc<Inner>);
 
 struct Inner {
-    /// Writes answered so far.
+    /// Number of completed writes.
     writes: AtomicU64,
-    /// How often the resource itself was read so far.
+    /// Number of reads of the `KeyValueCluster`.
     rounds: AtomicU64,
-    /// The operator dies after so many, and does not learn of the last.
+    /// The operator crashes after this number of writes, without seeing the last response.
     dies_after: u64,
     dead: watch::Sender<bool>,
-    /// Where failures are drawn from, and what share of requests fails.
+    /// The random source for failures, and the fraction of requests that fail.
     failures: Option<(Mutex<StdRng>, f64)>,
 }
 
 impl Fate {
-    /// Nothing happens.
+    /// Injects no faults.
     pub fn kind() -> Self {
         Self::new(u64::MAX, None)
     }
 
-    /// It dies right after a write, counted from one.
+    /// Crashes the operator right after the given write, counting from one.
     pub fn dies_after(writes: u64) -> Self {
         Self::new(writes, None)
     }
 
-    /// This share of its requests fails: refused with 409, 429, 500 or 503, or carried out with the answer lost. Watches
-    /// break as well, so that it often sees late what has changed.
+    /// Fails the fraction `share` of requests: they are rejected with 409, 429, 500 or 503, or are executed but lose their
+    /// response. Watches fail too, so the operator often sees changes late.
     pub fn unreliable(seed: u64, share: f64) -> Self {
         Self::new(u64::MAX, Some((Mutex::new(StdRng::seed_from_u64(seed)), share)))
     }
@@ -54,23 +54,23 @@ impl Fate {
         Self(Arc::new(Inner { writes, rounds, dies_after, dead: watch::Sender::new(false), failures }))
     }
 
-    /// A client whose requests are subject to it.
+    /// Returns a client with these faults injected.
     pub async fn client(&self) -> Client {
         let config = Config::infer().await.unwrap();
         ClientBuilder::try_from(config).unwrap().with_layer(self).build()
     }
 
-    /// Writes so far.
+    /// Returns the number of writes so far.
     pub fn writes(&self) -> u64 {
         self.0.writes.load(Ordering::SeqCst)
     }
 
-    /// Rounds so far: each begins with the cluster's resource.
+    /// Returns the number of reconciliations so far. Each starts by reading the `KeyValueCluster`.
     pub fn rounds(&self) -> u64 {
         self.0.rounds.load(Ordering::SeqCst)
     }
 
-    /// Done when the operator has died.
+    /// Waits until the operator has crashed.
     pub async fn died(&self) {
         let _ = self.0.dead.subscribe().wait_for(|dead| *dead).await;
     }
@@ -85,7 +85,7 @@ impl Fate {
         }
     }
 
-    /// With what a request fails, and whether it is carried out all the same.
+    /// Decides whether a request fails. Returns the status code, and whether the request is executed anyway.
     fn failure(&self, write: bool) -> Option<(StatusCode, bool)> {
         let (rng, share) = self.0.failures.as_ref()?;
         let mut rng = rng.lock().unwrap();
@@ -112,7 +112,7 @@ impl<S> Layer<S> for Fate {
     }
 }
 
-/// A client's service that is subject to a fate.
+/// The middleware that injects the faults of a `Fate`.
 pub struct Watched<S> {
     inner: S,
     fate: Fate,

@@ -1,5 +1,5 @@
-//! Plays the kubelets and the nodes: pods get an address and become ready, and a node answers there. Notes down whatever
-//! goes without proof.
+//! Simulates the kubelets and the nodes: each pod gets an IP address and becomes ready, and a fake node serves at that address.
+//! Removing a pod or volume without proof is recorded as a violation.
 
 use super::stage::{NAME, NAMESPACE};
 use crate::world::node::{FakeNode, holds};
@@ -29,22 +29,22 @@ use tokio_rustls::TlsAcceptor;
 use tonic::{Request, Response, Status};
 use uuid::Uuid;
 
-/// All nodes, and what has gone wrong with them.
+/// All fake nodes, and the recorded violations.
 #[derive(Default)]
 pub struct Nodes {
-    /// By ordinal of their pods.
+    /// Running nodes, by pod ordinal.
     running: BTreeMap<u32, Running>,
-    /// Of pods that are not there, by the UID of the claim that has their data.
+    /// Nodes without a pod, by the UID of their PVC.
     stopped: BTreeMap<String, FakeNode>,
-    /// The whole cluster goes: its pods and volumes may go in any order.
+    /// Set while the cluster is being deleted, when pods and volumes may be removed in any order.
     pub ending: bool,
-    /// Nodes take long to copy, so that a move has many epochs.
+    /// Makes nodes copy slowly, so that a rebalance takes many epochs.
     pub slow: bool,
-    /// What must never happen, and did.
+    /// Violated invariants.
     pub violations: Vec<String>,
 }
 
-/// A node that answers on an address of its own, with the data of the claim of this UID.
+/// A node that serves at its own address. `claim` is the UID of its PVC.
 struct Running {
     claim: String,
     node: FakeNode,
@@ -103,12 +103,12 @@ impl Control for Door {
 }
 
 impl Nodes {
-    /// Stops all of them.
+    /// Stops all nodes.
     pub fn stop(&mut self) {
         std::mem::take(&mut self.running).into_values().for_each(|running| running.server.abort());
     }
 
-    /// A pod that is gone for good: its node must hold nothing, owe nothing, and be in no list that it knows.
+    /// Checks the node of a pod that was removed by scaling in: it must have no data and no undelivered hints.
     fn let_go(&mut self, ordinal: u32, node: &FakeNode) {
         if !node.holds.is_empty() || node.hints > 0 {
             let holds = node.holds.len();
@@ -116,7 +116,7 @@ impl Nodes {
         }
     }
 
-    /// Every member of an effective list holds the partition.
+    /// Checks that every member of a partition's current preference list has its data.
     fn check_data(&mut self) {
         let all: BTreeMap<Uuid, &FakeNode> = (self.running.values().map(|running| &running.node))
             .chain(self.stopped.values())
@@ -128,7 +128,7 @@ impl Nodes {
         for (partition, placement) in (0..).zip(&newest.partitions) {
             for index in &placement.preference {
                 let member = newest.member(*index).unwrap();
-                // There is no data before the first ring; whoever has yet to be told of it holds its part from then on.
+                // There is no data before the first ring, so a node that has not received that ring yet lacks nothing.
                 let awaits_first = |node: &&&FakeNode| newest.epoch == 1 && node.ring.is_none();
                 let node = all.get(&member.incarnation);
                 if node.filter(awaits_first).is_some() {
@@ -143,10 +143,10 @@ impl Nodes {
     }
 }
 
-/// How often pods are given what has become of their Secret, in turns of the loop.
+/// Interval at which pods receive updates of their Secret, in loop iterations.
 const SECRET_EVERY: u32 = 25;
 
-/// Runs pods until it is aborted.
+/// Runs pods until the task is aborted.
 pub async fn kubelet(client: Client, nodes: Shared) {
     let pods: Api<Pod> = Api::namespaced(client.clone(), NAMESPACE);
     let claims: Api<PersistentVolumeClaim> = Api::namespaced(client.clone(), NAMESPACE);
@@ -196,7 +196,7 @@ fn ordinal(pod: &Pod) -> Option<u32> {
     pod.name_any().rsplit('-').next()?.parse().ok()
 }
 
-/// Stops nodes whose pods are gone, and forgets those whose volumes are.
+/// Stops the nodes whose pods are gone, and drops those whose volumes are gone.
 fn stop_those_gone(nodes: &Shared, pods: &[Pod], claims: &[PersistentVolumeClaim], replicas: i32) {
     let mut nodes = nodes.lock().unwrap();
     let there: Vec<u32> = pods.iter().filter_map(ordinal).collect();
@@ -219,10 +219,10 @@ fn stop_those_gone(nodes: &Shared, pods: &[Pod], claims: &[PersistentVolumeClaim
     }
 }
 
-/// How nodes take connections, by what their Secret holds now.
+/// The nodes' TLS acceptor, built from the current contents of their Secret.
 type Acceptor = Arc<Mutex<Option<TlsAcceptor>>>;
 
-/// How a node takes connections that has mounted this Secret; `None`: what it holds is of no use.
+/// Builds the TLS acceptor of a node that mounts this Secret. Returns `None` if the contents are invalid.
 fn acceptor(secret: &Secret) -> Option<TlsAcceptor> {
     let (data, owner) = (secret.data.as_ref()?, secret.metadata.owner_references.as_ref()?.first()?);
     let bundle = Bundle::from_files(|name| String::from_utf8(data[name].0.clone())).ok()?;
@@ -230,7 +230,7 @@ fn acceptor(secret: &Secret) -> Option<TlsAcceptor> {
     Some(TlsAcceptor::from(credentials.member_server))
 }
 
-/// Connections of a listener, decrypted.
+/// Accepts TLS connections, and yields their decrypted streams.
 fn decrypted(listener: TcpListener, tls: Acceptor) -> impl Stream<Item = io::Result<DuplexStream>> {
     stream::unfold((listener, tls), |(listener, tls)| async move {
         let (stream, _) = listener.accept().await.ok()?;
@@ -245,7 +245,7 @@ fn decrypted(listener: TcpListener, tls: Acceptor) -> impl Stream<Item = io::Res
 }
 
 async fn start(nodes: &Shared, ordinal: u32, claim: String, cluster: Uuid, tls: Acceptor) {
-    // The pod may have been replaced between two looks.
+    // The pod may have been replaced between two polls.
     let earlier = nodes.lock().unwrap().running.remove(&ordinal);
     if let Some(earlier) = earlier {
         earlier.server.abort();
@@ -257,7 +257,7 @@ async fn start(nodes: &Shared, ordinal: u32, claim: String, cluster: Uuid, tls: 
     let door = Door { nodes: nodes.clone(), ordinal };
     let listen = SocketAddr::from((address(ordinal), 7400));
     let server = tokio::spawn(async move {
-        // An earlier server of this address may take a moment to let go of it.
+        // The previous server at this address may take a moment to release it.
         let listener = loop {
             match TcpListener::bind(listen).await {
                 Ok(listener) => break listener,
@@ -271,7 +271,7 @@ async fn start(nodes: &Shared, ordinal: u32, claim: String, cluster: Uuid, tls: 
     nodes.lock().unwrap().running.insert(ordinal, Running { claim, node, cluster, server });
 }
 
-/// The status of a pod that runs and is ready.
+/// Returns the status of a running, ready pod.
 fn running(address: Ipv4Addr) -> serde_json::Value {
     json!({"status": {
         "podIP": address.to_string(),

@@ -1,8 +1,8 @@
-//! The operator against a real API server and its StatefulSet, garbage and disruption controllers, without kubelets: these
-//! tests give pods their addresses, and answer for their nodes over gRPC.
+//! Tests the operator against a real API server with its StatefulSet, garbage collection and disruption controllers, but without
+//! kubelets. The tests assign pod addresses, and simulate the nodes over gRPC.
 //!
-//! They need `KUBECONFIG` to name an API server with the CRD applied, and no other operator that looks after the same
-//! namespace, and are therefore not run by default: `make e2e` runs them, before it lets the installed operator act, by
+//! They are ignored by default, because `KUBECONFIG` must point to an API server that has the CRD and no other operator in the
+//! same namespace. `make e2e` runs them before it enables the installed operator, with
 //! `cargo test --workspace --test operator -- --ignored --test-threads=1`
 
 mod deaths;

@@ -1,5 +1,4 @@
-//! What the API server does not take, and what somebody changes behind the operator's back: neither keeps a cluster from being
-//! looked after.
+//! Neither objects that the API server rejects nor manual edits stop a cluster from being reconciled.
 
 use super::fate::Fate;
 use super::stage::{NAME, Stage};
@@ -10,7 +9,7 @@ use kube::ResourceExt;
 use kube::api::{ListParams, Patch, PatchParams};
 use serde_json::{Value, json};
 
-/// What the condition `Valid` says, unless it holds.
+/// Returns the message of the `Valid` condition if it is false, and otherwise an empty string.
 fn invalid(status: &KeyValueClusterStatus) -> &str {
     let valid = status.conditions.iter().find(|condition| condition.type_ == "Valid");
     valid.filter(|valid| valid.status == "False").map_or("", |valid| &valid.message)
@@ -18,7 +17,7 @@ fn invalid(status: &KeyValueClusterStatus) -> &str {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs KUBECONFIG to name an API server with the CRD applied"]
-async fn a_field_that_cannot_be_had_is_named_and_stops_no_scale() {
+async fn rejected_field_is_reported_and_does_not_block_scaling() {
     let mut stage = Stage::new().await;
     stage.operate(&Fate::kind()).await;
     stage.create(json!({})).await;
@@ -60,7 +59,7 @@ async fn a_field_that_cannot_be_had_is_named_and_stops_no_scale() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs KUBECONFIG to name an API server with the CRD applied"]
-async fn a_change_of_the_stateful_set_is_put_back_before_any_pod_restarts() {
+async fn stateful_set_edit_is_reverted_before_any_pod_restarts() {
     let mut stage = Stage::new().await;
     stage.operate(&Fate::kind()).await;
     stage.create(json!({})).await;
@@ -69,7 +68,7 @@ async fn a_change_of_the_stateful_set_is_put_back_before_any_pod_restarts() {
     let of_cluster = ListParams::default().labels(&format!("annulus.dev/cluster={NAME}"));
     let uids = async || pods.list(&of_cluster).await.unwrap().iter().map(ResourceExt::uid).collect::<Vec<_>>();
     let before = uids().await;
-    // As `kubectl set env` does.
+    // Equivalent to `kubectl set env`.
     let env = json!({"spec": {"template": {"spec": {"containers": [{"name": "node", "env": [{"name": "RUST_LOG", "value": "debug"}]}]}}}});
     let parameters = PatchParams { field_manager: Some("kubectl-set".to_owned()), ..PatchParams::default() };
     sets.patch(NAME, &parameters, &Patch::Strategic(env)).await.unwrap();

@@ -1,19 +1,19 @@
-//! How often the operator looks at everything.
+//! Tests how often the operator reconciles.
 
 use super::fate::Fate;
 use super::stage::Stage;
 use serde_json::json;
 use std::time::{Duration, Instant};
 
-/// Long enough for the API server to tell of what was just written.
+/// Long enough for the watch event of a write to arrive.
 const BEAT: Duration = Duration::from_millis(300);
-/// Rounds that are not an epoch's: the first of a wish, the last which find nothing to do, and those that time brings about.
+/// Allowance for reconciliations that publish no epoch: the first after a spec change, the final idle ones, and periodic resyncs.
 const OTHERS: u64 = 3;
 
-/// Only what moves nothing but lists is looked at: no pod comes or goes, and each would bring rounds about.
+/// Changes only the replication factor, because adding or removing pods would trigger extra reconciliations.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs KUBECONFIG to name an API server with the CRD applied"]
-async fn each_epoch_is_one_round() {
+async fn each_epoch_takes_one_reconciliation() {
     let mut stage = Stage::new().await;
     let fate = Fate::kind();
     stage.operate_with(&fate, BEAT).await;

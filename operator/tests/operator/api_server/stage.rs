@@ -1,4 +1,4 @@
-//! A cluster on the API server, its operator, and what the tests wait for.
+//! The test fixture: a cluster on the API server, its operators, and helpers that wait for conditions.
 
 use super::fate::Fate;
 use super::kubelet::{Nodes, kubelet};
@@ -18,7 +18,7 @@ use tokio::task::JoinHandle;
 pub const NAMESPACE: &str = "default";
 pub const NAME: &str = "api-server-test";
 const LIMIT: Duration = Duration::from_secs(60);
-/// Of the operators here, so that a scale takes a second.
+/// A short requeue interval, so that scaling takes about a second.
 const BEAT: Duration = Duration::from_millis(30);
 
 pub struct Stage {
@@ -30,12 +30,12 @@ pub struct Stage {
 }
 
 impl Stage {
-    /// An empty one: what an earlier run has left goes first.
+    /// Creates the fixture, after deleting the leftovers of an earlier run.
     pub async fn new() -> Self {
         let client = Client::try_default().await.unwrap();
         let clusters: Api<KeyValueCluster> = Api::namespaced(client.clone(), NAMESPACE);
         let _ = clusters.delete(NAME, &DeleteParams::default()).await;
-        // An operator that died early has not had them go with the cluster.
+        // If an operator crashed early, the PVCs have no owner and are not garbage-collected with the cluster.
         let of_cluster = ListParams::default().labels(&format!("annulus.dev/cluster={NAME}"));
         let claims: Api<PersistentVolumeClaim> = Api::namespaced(client.clone(), NAMESPACE);
         let _ = claims.delete_collection(&DeleteParams::default(), &of_cluster).await;
@@ -46,7 +46,7 @@ impl Stage {
         stage
     }
 
-    /// Whether nothing of the cluster is left.
+    /// Returns whether the cluster's `StatefulSet` and PVCs are gone.
     pub async fn is_empty(&self) -> bool {
         let of_cluster = ListParams::default().labels(&format!("annulus.dev/cluster={NAME}"));
         let claims: Api<PersistentVolumeClaim> = self.api();
@@ -54,12 +54,12 @@ impl Stage {
         sets.get_opt(NAME).await.unwrap().is_none() && claims.list(&of_cluster).await.unwrap().items.is_empty()
     }
 
-    /// Creates the cluster; with these members of the spec beside those that all have.
+    /// Creates the cluster, with the fields in `more` added to the base spec.
     pub async fn create(&self, more: serde_json::Value) {
         let mut spec = json!({
             "partitions": 16,
             "storage": {"size": "1Gi", "onScaleIn": "Delete", "onDelete": "Delete"},
-            // No host is one of these, so that no kubelet takes the pods.
+            // No host has this label, so that no real kubelet runs the pods.
             "podTemplate": {"nodeSelector": {"annulus.dev/host": "of-a-test"}},
         });
         spec.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
@@ -70,12 +70,12 @@ impl Stage {
         self.clusters.create(&PostParams::default(), &cluster).await.unwrap();
     }
 
-    /// Starts an operator, beside those that run already.
+    /// Starts an operator, in addition to any that are running.
     pub async fn operate(&mut self, fate: &Fate) {
         self.operate_with(fate, BEAT).await;
     }
 
-    /// The same with another beat.
+    /// Starts an operator with the requeue interval `beat`.
     pub async fn operate_with(&mut self, fate: &Fate, beat: Duration) {
         let defaults = Defaults {
             node_image: Some("node:1".to_owned()),
@@ -91,7 +91,7 @@ impl Stage {
         self.operators.push(tokio::spawn(Arc::new(operator).run(std::future::pending())));
     }
 
-    /// All operators die where they stand.
+    /// Aborts all operators immediately.
     pub async fn kill_operators(&mut self) {
         for operator in self.operators.drain(..) {
             operator.abort();
@@ -117,7 +117,7 @@ impl Stage {
         }
     }
 
-    /// Waits until everything is as the spec says, and sees that nothing went wrong on the way.
+    /// Waits until the cluster matches its spec, and checks that no invariant was violated.
     pub async fn settled(&self) {
         self.until("everything as the spec says", |cluster, status| {
             status.phase.as_deref() == Some("Running")
@@ -152,7 +152,7 @@ impl Stage {
         }
     }
 
-    /// Deletes the cluster, and waits until nothing of it is left.
+    /// Deletes the cluster, and waits until its objects are gone.
     pub async fn end(mut self) {
         self.nothing_went_wrong();
         self.nodes.lock().unwrap().ending = true;

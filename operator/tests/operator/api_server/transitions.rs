@@ -1,5 +1,5 @@
-//! Specs that follow each other at random, valid and not, some while the last is still being worked on: each is carried out
-//! or refused, and going back always works. After Acto (Gu et al., SOSP 2023).
+//! Applies a random sequence of valid and invalid specs, some before the previous one has converged. Each must be applied or
+//! rejected, and reverting must always work. Modeled on Acto (Gu et al., SOSP 2023).
 
 use super::fate::Fate;
 use super::stage::Stage;
@@ -9,10 +9,10 @@ use serde_json::{Value, json};
 use std::time::Instant;
 
 const TRANSITIONS: u32 = 220;
-/// Every so many, the cluster goes back to where it began.
+/// Number of transitions after which the spec is reset to the baseline.
 const REVERT_EVERY: u32 = 20;
 
-/// A change of one or two members of the spec. Whether it is valid depends on the others.
+/// Returns a change of one or two spec fields. Its validity depends on the other fields.
 fn change(rng: &mut StdRng) -> Value {
     let mut spec = member(rng);
     if rng.random_bool(0.3) {
@@ -52,7 +52,7 @@ fn baseline() -> Value {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs KUBECONFIG to name an API server with the CRD applied"]
-async fn generated_specs_are_carried_out_or_refused() {
+async fn random_specs_are_applied_or_rejected() {
     let mut rng = StdRng::seed_from_u64(2023);
     let mut stage = Stage::new().await;
     stage.create(json!({})).await;
@@ -77,7 +77,7 @@ async fn generated_specs_are_carried_out_or_refused() {
             stage.patch(baseline()).await.unwrap();
             stage.settled().await;
         } else if rng.random_bool(0.4) {
-            // The rest is overtaken by the next.
+            // Wait only sometimes, so that the other changes are superseded before they converge.
             stage.settled().await;
         }
     }

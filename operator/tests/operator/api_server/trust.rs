@@ -1,5 +1,5 @@
-//! Which rings the operator takes: of its `ConfigMap` only what it has signed. When that and all keys are lost, what nodes hold is
-//! taken up when a person says so, and not before.
+//! Tests which rings the operator trusts. It accepts the ring in the `ConfigMap` only with its own signature. If that ring and
+//! all keys are lost, it accepts the nodes' ring only after an administrator approves.
 
 use super::fate::Fate;
 use super::stage::{NAME, Stage};
@@ -12,7 +12,7 @@ use serde_json::json;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs KUBECONFIG to name an API server with the CRD applied"]
-async fn a_ring_that_somebody_else_has_written_gives_way_to_that_of_the_nodes() {
+async fn forged_ring_is_replaced_by_the_ring_of_the_nodes() {
     let mut stage = Stage::new().await;
     stage.operate(&Fate::kind()).await;
     stage.create(json!({})).await;
@@ -25,14 +25,14 @@ async fn a_ring_that_somebody_else_has_written_gives_way_to_that_of_the_nodes() 
     rings.patch(&name, &PatchParams::default(), &patch).await.unwrap();
     let restored = async || rings.get(&name).await.unwrap().data.as_ref() == Some(&before);
     stage.eventually("the return of the nodes' ring", restored).await;
-    // No node was given the other: that would be a violation.
+    // `settled` would report a violation if any node had received the forged ring.
     stage.settled().await;
     stage.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs KUBECONFIG to name an API server with the CRD applied"]
-async fn a_ring_that_no_key_vouches_for_waits_for_a_person() {
+async fn unverifiable_ring_requires_manual_approval() {
     let mut stage = Stage::new().await;
     stage.operate(&Fate::kind()).await;
     stage.create(json!({})).await;

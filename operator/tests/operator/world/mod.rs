@@ -1,5 +1,5 @@
-//! A cluster in memory: a `StatefulSet` controller, volumes, and nodes that hold partitions, install rings, copy and
-//! drop as real ones do. The planner runs against it; what must never happen is checked at each action.
+//! An in-memory cluster to run the planner against. It has a `StatefulSet` controller, volumes, and nodes that install rings and
+//! copy and drop partitions as real ones do. Invariants are checked at each action.
 #![allow(dead_code)]
 
 pub mod node;
@@ -17,19 +17,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use uuid::Uuid;
 
 pub const PARTITIONS: u32 = 32;
-/// Hosts are in so many zones in turn.
+/// Number of zones, to which hosts are assigned round-robin.
 const ZONES: u32 = 3;
 
 /// A volume, and the node's data on it.
 pub struct FakeVolume {
     pub uid: String,
-    /// Cluster that its claim was made for.
+    /// UID of the cluster for which its PVC was created.
     pub cluster: Uuid,
     pub node: FakeNode,
     pub bytes: u128,
-    /// Its Node is gone for good, and so is what was on it.
+    /// Whether its host, and therefore its data, is permanently lost.
     pub stranded: bool,
-    /// Its claim was deleted, and goes with its pod.
+    /// Whether its PVC was deleted, so that the volume disappears with its pod.
     pub deleted: bool,
 }
 
@@ -38,11 +38,11 @@ pub struct FakePod {
     pub uid: String,
     pub revision: String,
     pub silent: bool,
-    /// It was made just now.
+    /// Whether the pod was just created.
     pub starting: bool,
-    /// Seconds without a Node.
+    /// Seconds for which the pod has been unschedulable.
     pub unscheduled: Option<u64>,
-    /// It was deleted, and answers for so many rounds more.
+    /// For a deleted pod, the number of ticks for which it still responds.
     pub ends_in: Option<u32>,
 }
 
@@ -50,7 +50,7 @@ pub struct World {
     pub desired: Desired,
     pub workload: Option<Workload>,
     pub objects_current: bool,
-    /// Pods of this template run and are never ready.
+    /// Pods with this template revision run, but never become ready.
     pub unready_revision: Option<String>,
     pub revision: u32,
     pub pods: BTreeMap<u32, FakePod>,
@@ -58,17 +58,17 @@ pub struct World {
     pub config_map: Option<Result<Ring, ()>>,
     pub config_map_version: u64,
     pub status_epoch: u64,
-    /// Nodes whose volume was destroyed.
+    /// Incarnations whose volumes were destroyed.
     pub destroyed: BTreeSet<Uuid>,
-    /// Those that a person has given up.
+    /// Incarnations that an administrator has abandoned.
     pub given_up: BTreeSet<Uuid>,
-    /// What is lost, as the status says.
+    /// The data loss that the status reports.
     pub loss: Option<Loss>,
-    /// The last backup from before that.
+    /// The last backup from before the loss.
     pub last_backup: Option<LastBackup>,
-    /// Volumes that are left of deleted claims.
+    /// Volumes that were retained after their PVCs were deleted.
     pub released: BTreeMap<u32, FakeVolume>,
-    /// Size of every disk; zero: the nodes do not say.
+    /// Size of every disk. Zero means that nodes do not report it.
     pub disk_bytes: u64,
     pub rng: StdRng,
     pub actions: Vec<&'static str>,
@@ -110,7 +110,7 @@ impl World {
         self.config_map.as_ref()?.as_ref().ok()
     }
 
-    /// What the operator would observe now.
+    /// Returns what the operator would observe now.
     pub fn observe(&self) -> Observed {
         let certain = match &self.config_map {
             Some(Ok(ring)) if ring.epoch >= self.status_epoch => ring.epoch,
@@ -190,7 +190,7 @@ impl World {
         }
     }
 
-    /// One round of the operator, then one step of everything else.
+    /// Runs one reconciliation, and then advances the rest of the simulation by one step.
     pub fn tick(&mut self) -> Plan {
         let observed = self.observe();
         let mut key = [0; 16];
@@ -200,7 +200,7 @@ impl World {
             self.check(&action);
             self.actions.push(action.code());
             self.perform(action);
-            // The operator may die here: nothing but objects is remembered, and the status lags one round behind.
+            // The operator may crash here, before it writes the status, which then lags by one reconciliation.
         } else {
             self.write_status(&plan, &observed);
         }
@@ -283,7 +283,7 @@ impl World {
         });
     }
 
-    /// Everything that must never happen.
+    /// Checks that an action violates no invariant.
     fn check(&self, action: &Action) {
         match action {
             Action::CreateRing(_) => {
@@ -324,7 +324,7 @@ impl World {
                 assert!(*replicas >= now, "objects are written with fewer replicas");
             }
             Action::RestartPod { name, .. } => {
-                // A pod that does not even run serves nobody; it may be recreated at any time.
+                // A pod that is not running serves no clients, so it may be recreated at any time.
                 let ordinal = self.desired.ordinal(name).unwrap();
                 let serves = self.volumes[&ordinal].node.standby(self.desired.cluster).is_none();
                 let runs = serves && self.pods[&ordinal].unscheduled.is_none();
@@ -353,7 +353,7 @@ impl World {
         }
     }
 
-    /// Whatever the ring has at this node, another one has, too.
+    /// Checks that each partition of this node also exists on another node.
     fn check_copies(&self, incarnation: Uuid) {
         let ring = self.ring().unwrap();
         let Some(member) = ring.member_by_incarnation(incarnation) else { return };
@@ -382,7 +382,7 @@ impl World {
         }
     }
 
-    /// Whoever had a partition that is lost with this ring is named in the status, or was given up.
+    /// Checks that for each partition that this ring loses, a former replica is reported in the status or was abandoned.
     fn check_losses(&self, ring: &Ring) {
         let noted =
             |incarnation: &Uuid| self.loss.as_ref().is_some_and(|loss| loss.incarnations.contains(incarnation));
@@ -402,7 +402,8 @@ impl World {
         }
     }
 
-    /// Every member of an effective list holds the partition, unless its volume was destroyed.
+    /// Checks that every member of a partition's current preference list has its data, unless its volume was destroyed or is
+    /// corrupt.
     fn check_data(&self) {
         let Some(ring) = self.ring() else { return };
         for (partition, placement) in (0..).zip(&ring.partitions) {
@@ -466,7 +467,7 @@ impl World {
         }
     }
 
-    /// Nodes copy, drop, deliver hints and gossip.
+    /// Lets nodes copy and drop partitions, deliver hints, and gossip the ring.
     fn nodes(&mut self) {
         let serves = |ordinal| self.volumes[ordinal].node.standby(self.desired.cluster).is_none();
         let up = self.pods.iter().filter(|(ordinal, pod)| !pod.silent && serves(ordinal));
@@ -487,12 +488,12 @@ impl World {
         }
     }
 
-    /// Parts of the ring copied by all nodes so far.
+    /// Returns the number of ring parts that all nodes have copied so far.
     pub fn copied(&self) -> u64 {
         self.volumes.values().map(|volume| volume.node.copied).sum()
     }
 
-    /// Runs until nothing is left to do; panics if that takes too long.
+    /// Runs until the cluster has converged. Panics if that takes too long.
     pub fn settle(&mut self) {
         for _ in 0..600 {
             let plan = self.tick();
@@ -510,8 +511,8 @@ impl World {
         );
     }
 
-    /// What a person does: the operator deletes no volume claim of an earlier cluster that its ring does not name, even if no host
-    /// can reach it any more.
+    /// Simulates an administrator deleting an earlier cluster's stranded PVC. The operator never deletes such a PVC unless it
+    /// belongs to a ring member, even if no host can reach it.
     fn do_as_told(&mut self, waiting: &[Reason]) {
         for reason in waiting {
             let Reason::JoinerSilent { pod } = reason else { continue };
@@ -534,7 +535,7 @@ impl World {
         }) && self.workload.as_ref().is_some_and(|workload| workload.replicas == replicas)
     }
 
-    /// A Node goes for good, and the volume on it with it; the pod is recreated and finds no Node that reaches it.
+    /// Permanently loses a host and its local volume. The recreated pod is unschedulable.
     pub fn lose_host(&mut self, ordinal: u32) {
         let Some(volume) = self.volumes.get_mut(&ordinal) else {
             return;
@@ -544,26 +545,26 @@ impl World {
         self.pods.remove(&ordinal);
     }
 
-    /// The resource is deleted and made again: nothing but volumes is left.
+    /// Deletes and recreates the resource. Only the volumes remain.
     pub fn recreate(&mut self) {
         self.desired.cluster = Uuid::from_u128(self.rng.random());
         (self.workload, self.config_map, self.status_epoch, self.objects_current) = (None, None, 0, false);
         self.pods.clear();
     }
 
-    /// Claims and pods are deleted, and what they ran on is left.
+    /// Deletes all PVCs and pods, but retains their volumes.
     pub fn release_volumes(&mut self) {
         self.released = std::mem::take(&mut self.volumes);
         self.pods.clear();
     }
 
-    /// Does what is said of volumes that are left.
+    /// Rebinds a retained volume, as the status message advises.
     pub fn put_back(&mut self, ordinal: u32) {
         self.volumes.insert(ordinal, self.released.remove(&ordinal).unwrap());
         self.pods.remove(&ordinal);
     }
 
-    /// Every pod that has a Node answers again.
+    /// Makes every scheduled pod respond again.
     pub fn speak(&mut self) {
         self.pods.values_mut().filter(|pod| pod.unscheduled.is_none()).for_each(|pod| pod.silent = false);
     }

@@ -1,4 +1,4 @@
-//! A node in memory: what it holds, and what it would say of itself.
+//! An in-memory node: the data that it has, and the status that it would report.
 
 use annulus_proto::v1::{Moved, NodeStatus, SignedRing, Standby, Synced, standby};
 use dynamo::preference::MemberIndex;
@@ -8,30 +8,30 @@ use rand::rngs::StdRng;
 use std::collections::{BTreeMap, BTreeSet};
 use uuid::Uuid;
 
-/// Parts of the ring that what a node holds is counted in: as many as the largest Q of a story.
+/// Number of ring parts, the unit in which a node's data is tracked. It equals the largest partition count in any scenario.
 pub const PARTS: u32 = 256;
 
 #[derive(Clone, Debug, Default)]
 pub struct FakeNode {
     pub incarnation: Uuid,
-    /// Cluster that its data directory is bound to.
+    /// UID of the cluster to which its data directory is bound.
     pub cluster: Uuid,
-    /// Some of its data cannot be read any more.
+    /// Whether some of its data is corrupt.
     pub damaged: bool,
     pub ring: Option<Ring>,
-    /// The same as it came, where a test goes over the network.
+    /// The signed ring as it was received, in tests that use gRPC.
     pub signed: Option<SignedRing>,
-    /// Parts of the ring of which it has everything that was ever acknowledged.
+    /// The ring parts for which it has all acknowledged writes.
     pub holds: BTreeSet<u32>,
     pub hints: u64,
     pub moved: Option<Moved>,
-    /// Partitions copied in its life, in parts of the ring.
+    /// Total number of ring parts that it has copied.
     pub copied: u64,
-    /// Why it does not use the certificates that it was given.
+    /// The error that it reports for its certificates.
     pub certificate_error: String,
-    /// Why it does not use the users that it was given.
+    /// The error that it reports for its users file.
     pub users_error: String,
-    /// Highest level of a ring that it can read; zero: it is of the first version, and does not say.
+    /// Highest data level that it supports. Zero stands for the first release, which does not report a level.
     pub level: u32,
 }
 
@@ -40,9 +40,9 @@ impl FakeNode {
         Self { incarnation, cluster, ..Self::default() }
     }
 
-    /// Why it serves nobody in this cluster, if so.
+    /// Returns why the node cannot serve in this cluster, if it cannot.
     pub fn standby(&self, cluster: Uuid) -> Option<standby::Reason> {
-        // One that never had a ring has nothing of anybody.
+        // A node that never had a ring has no data, so it can join any cluster.
         match (self.damaged, self.cluster == cluster || self.ring.is_none()) {
             (true, _) => Some(standby::Reason::Damaged),
             (false, false) => Some(standby::Reason::OtherCluster),
@@ -50,12 +50,13 @@ impl FakeNode {
         }
     }
 
-    /// The members of a first ring hold their partitions, which are empty.
+    /// Initializes a member of the first ring, which starts with all its partitions, because they are empty.
     pub fn begin(&mut self, first: &Ring) {
         self.holds = listed(first, self.incarnation).flat_map(|partition| parts(first, partition)).collect();
     }
 
-    /// Keeps the newer ring; takes over its data if the ring carries on that of another cluster.
+    /// Installs the ring if it is newer, and returns the node's epoch. If the ring continues that of the node's previous cluster,
+    /// the new cluster adopts the data.
     pub fn install(&mut self, ring: &Ring) -> u64 {
         if self.damaged {
             return 0;
@@ -73,7 +74,7 @@ impl FakeNode {
         self.ring.as_ref().map_or(0, |ring| ring.epoch)
     }
 
-    /// Partitions of its ring of which it holds something and for which no list names it.
+    /// Counts the partitions for which the node has data but is in no preference list.
     fn leftovers(&self, listed: &BTreeSet<u32>) -> usize {
         let partitions = self.ring.as_ref().map_or(0, |ring| u32::try_from(ring.partitions.len()).unwrap());
         let held: BTreeSet<u32> = self.holds.iter().map(|part| part * partitions / PARTS).collect();
@@ -113,7 +114,7 @@ impl FakeNode {
         }
     }
 
-    /// Parts that it holds of partitions whose effective list names it.
+    /// Returns the node's parts that belong to partitions whose current preference list includes it.
     fn serving(&self) -> impl Iterator<Item = &u32> {
         let names = |ring: &Ring, part: u32| {
             let me = ring.member_by_incarnation(self.incarnation)?.index;
@@ -130,7 +131,7 @@ impl FakeNode {
             .collect()
     }
 
-    /// Partitions that this node has to copy, with the epoch of the entry.
+    /// Returns the partitions that this node has to copy, each with the epoch of its placement.
     fn filling(&self) -> impl Iterator<Item = (u32, u64)> {
         let me = self.ring.as_ref().and_then(|r| r.member_by_incarnation(self.incarnation)).map(|m| m.index);
         let partitions = self.ring.iter().flat_map(|ring| (0..).zip(&ring.partitions));
@@ -139,8 +140,8 @@ impl FakeNode {
         })
     }
 
-    /// Copies some of what it has to, each partition with this chance, from a member of the effective list that is up and has
-    /// it; drops what is not its own.
+    /// Copies each missing partition with probability `chance`, if a current replica is up and has it. Also drops partitions that
+    /// the node should no longer have.
     pub fn work(&mut self, sources: &BTreeMap<Uuid, BTreeSet<u32>>, chance: f64, rng: &mut StdRng) {
         let Some(ring) = self.ring.clone() else {
             return;
@@ -171,7 +172,7 @@ impl FakeNode {
     }
 }
 
-/// Whether all of a partition is among these parts.
+/// Returns whether `held` includes all parts of a partition.
 pub fn holds(held: &BTreeSet<u32>, ring: &Ring, partition: u32) -> bool {
     parts(ring, partition).all(|part| held.contains(&part))
 }
