@@ -1,4 +1,4 @@
-//! What a plan may do.
+//! The actions that a plan can contain.
 
 use crate::proof::Proof;
 use dynamo::moves::Change;
@@ -6,97 +6,98 @@ use dynamo::ring::Ring;
 use std::collections::BTreeSet;
 use uuid::Uuid;
 
-/// One change to the world.
+/// A single change to the cluster.
 #[derive(Clone, Debug)]
 pub enum Action {
-    /// Write every object that is built from the spec alone, the `StatefulSet` with these replicas.
+    /// Apply all objects that are built from the spec alone, including the `StatefulSet`.
     ApplyObjects {
-        /// Replicas: as there are, or as many as are needed when there is no `StatefulSet`.
+        /// Replica count of the `StatefulSet`: the current count, or the required count if there is no `StatefulSet`.
         replicas: u32,
-        /// Incarnations already let go on proof, to be kept noted.
+        /// Incarnations that were already removed with a proof. They must stay recorded on the `StatefulSet`.
         proven: BTreeSet<Uuid>,
     },
-    /// Write the `StatefulSet` with another number of replicas.
+    /// Change the replica count of the `StatefulSet`.
     ScaleWorkload {
-        /// That number.
+        /// The new replica count.
         replicas: u32,
-        /// Incarnations let go on proof, those of this write included.
+        /// Incarnations that were removed with a proof, including those that this action removes.
         proven: BTreeSet<Uuid>,
-        /// Why.
+        /// Why the count changes.
         why: Scaling,
     },
-    /// Have Kubernetes try again to make pods that it has refused.
+    /// Make Kubernetes retry the creation of pods that it has refused.
     RetryPods,
-    /// Have the volume claims outlive the `StatefulSet` that an earlier cluster of the same name has left.
+    /// Retain the volume claims of a `StatefulSet` left by an earlier cluster of the same name, so that they survive its
+    /// deletion.
     KeepClaims {
-        /// Its UID.
+        /// UID of the `StatefulSet`.
         uid: String,
     },
-    /// Delete that `StatefulSet`, and its pods with it.
+    /// Delete the `StatefulSet` left by an earlier cluster of the same name, together with its pods.
     DeleteWorkload {
-        /// Its UID.
+        /// UID of the `StatefulSet`.
         uid: String,
     },
-    /// Create the ring's `ConfigMap` with the first document.
+    /// Create the ring's `ConfigMap` with the first ring document.
     CreateRing(Box<Ring>),
-    /// Write the document that a node holds to the lost, damaged or outdated `ConfigMap`.
+    /// Restore a missing, corrupt or outdated `ConfigMap` from the ring document that a node holds.
     RestoreRing {
-        /// The document.
+        /// The ring document.
         ring: Box<Ring>,
-        /// Pod whose node holds it.
+        /// The pod whose node holds the document.
         from: String,
     },
-    /// Write the ring of an earlier cluster, which the volumes hold, as this cluster's own.
+    /// Adopt the ring that an earlier cluster has left on the volumes.
     AdoptRing {
-        /// The document, with this cluster's UID.
+        /// The ring document, with this cluster's UID.
         ring: Box<Ring>,
         /// UID of the earlier cluster.
         from: Uuid,
     },
-    /// Replace the document by its successor.
+    /// Publish the next ring document.
     PublishRing {
-        /// The successor.
+        /// The next ring document.
         ring: Box<Ring>,
-        /// What it changes.
+        /// How it differs from the current one.
         change: Change,
     },
-    /// Delete the volume of a member that was let go on proof.
+    /// Delete the volume of a member that was removed with a proof.
     DeleteVolume {
         /// Name of the claim.
         name: String,
-        /// Its UID: a claim recreated under the name is spared.
+        /// UID of the claim, so that a claim recreated with the same name is not deleted.
         uid: String,
     },
-    /// Give up a volume that can never be reached again or is damaged, and its pod, so that both are recreated.
+    /// Delete a permanently unreachable or corrupt volume and its pod, so that both are recreated.
     ReplaceVolume {
         /// Name of the claim.
         volume: String,
-        /// Its UID: a claim recreated under the name is spared.
+        /// UID of the claim, so that a claim recreated with the same name is not deleted.
         volume_uid: String,
         /// Name of the pod.
         pod: String,
-        /// Its UID: a pod recreated under the name is spared.
+        /// UID of the pod, so that a pod recreated with the same name is not deleted.
         pod_uid: String,
         /// What is wrong with the volume.
         why: String,
     },
-    /// Ask for the size that the spec says.
+    /// Request the volume size that the spec sets.
     GrowVolume {
         /// Name of the claim.
         name: String,
     },
-    /// Give a pod the labels back that somebody has taken from it.
+    /// Restore the labels that were removed from a pod.
     LabelPod {
-        /// Its name.
+        /// Name of the pod.
         name: String,
-        /// Its UID: a pod recreated under the name has its labels.
+        /// UID of the pod. A pod recreated with the same name already has its labels.
         uid: String,
     },
-    /// Delete a pod, so that it comes back as the `StatefulSet` now describes it.
+    /// Delete a pod, so that it is recreated from the current template of the `StatefulSet`.
     RestartPod {
-        /// Its name.
+        /// Name of the pod.
         name: String,
-        /// Its UID: a pod recreated under the name is spared.
+        /// UID of the pod, so that a pod recreated with the same name is not deleted.
         uid: String,
     },
 }
@@ -104,30 +105,30 @@ pub enum Action {
 /// Why the number of replicas changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Scaling {
-    /// More nodes are wanted or needed.
+    /// More nodes are requested or required.
     Grow,
-    /// Somebody else has changed the number.
+    /// The count was changed outside the operator, and is reverted.
     PutBack {
-        /// To this.
+        /// The count that was found.
         found: u32,
     },
-    /// The highest ordinals are dispensable.
+    /// The pods with the highest ordinals can be removed.
     Shrink {
-        /// Proofs of those that are members of the ring, to be checked again just before.
+        /// Removal proofs for those pods that are ring members. They must be verified again just before scaling.
         proofs: Vec<Proof>,
-        /// Version of the `StatefulSet` that this was decided on.
+        /// Resource version of the `StatefulSet` on which the decision is based.
         resource_version: String,
     },
 }
 
 impl Action {
-    /// Whether it ends what an earlier cluster of the same name has left running.
+    /// Whether the action cleans up the `StatefulSet` of an earlier cluster of the same name.
     #[must_use]
     pub fn is_about_predecessor(&self) -> bool {
         matches!(self, Self::KeepClaims { .. } | Self::DeleteWorkload { .. })
     }
 
-    /// One word for logs, events and the decision table.
+    /// Short name for logs, events and the decision table.
     #[must_use]
     pub fn code(&self) -> &'static str {
         match self {
@@ -151,12 +152,12 @@ impl Action {
     }
 }
 
-/// What is known of the ring.
+/// The outcome of determining the current ring.
 pub(super) enum Recovery<'a> {
-    /// This one is published.
+    /// This ring is published.
     Known(&'a Ring),
-    /// It has to be written first.
+    /// This action must write the ring first.
     Act(Action),
-    /// Nothing is certain yet; this is the newest seen so far.
+    /// The current ring is not certain yet. Contains the newest ring seen so far.
     Wait(Option<&'a Ring>),
 }

@@ -1,8 +1,9 @@
-//! Taking over the volumes that an earlier cluster of the same name has left: deleted and made again, or lost with its Kubernetes.
+//! Adopts the volumes of an earlier cluster of the same name, which was deleted and recreated, or lost with its Kubernetes
+//! cluster.
 //!
-//! What is needed is on them: each node's identity and data, and the ring with its hash key. A volume belongs to the newest ring
-//! that names its incarnation. That ring goes on under this cluster's UID. So nodes on copies of the same volumes, which have
-//! another cluster's UID, never mix with these.
+//! The volumes contain everything required: each node's identity and data, and the ring with its hash key. A volume belongs to
+//! the newest ring that lists its incarnation. That ring continues under this cluster's UID. Nodes that run on copies of the same
+//! volumes have a different cluster UID, so they can never join this cluster.
 
 use super::action::Recovery;
 use super::loss::short;
@@ -13,24 +14,24 @@ use dynamo::ring::{Member, Ring};
 use std::collections::{BTreeMap, BTreeSet};
 use uuid::Uuid;
 
-/// Members have lower ordinals, since no spec can ask for more nodes.
+/// Exclusive upper bound on member ordinals: no spec can request more nodes.
 const ORDINALS_MAX: u32 = 500;
 
-/// What comes of the rings on kept volumes; `None`: there are none.
+/// Decides how to adopt the ring on retained volumes. Returns `None` if there is no ring to adopt.
 pub(super) fn adopt<'a>(
     desired: &Desired,
     observed: &'a Observed,
     waiting: &mut Vec<Reason>,
 ) -> Option<Recovery<'a>> {
     if observed.pods.iter().filter_map(Pod::answer).any(|answer| answer.status.epoch > 0) {
-        // This cluster has a ring of its own, even if nobody can tell whether it is genuine.
+        // This cluster already has its own ring, even if its signature cannot be verified.
         return None;
     }
     let standbys = || observed.pods.iter().filter_map(|pod| Some((pod, pod.standby()?)));
     let newest = standbys().filter_map(|(_, kept)| kept.held.as_deref()).max_by_key(|ring| ring.epoch)?;
     let ordinals: Option<Vec<u32>> = newest.members.iter().map(|member| desired.ordinal(&member.name)).collect();
     let of_this_name = ordinals.is_some_and(|ordinals| ordinals.iter().all(|ordinal| *ordinal < ORDINALS_MAX));
-    // Unreadable data is none that another ring could lay claim to.
+    // A corrupt volume does not count as foreign, because no other ring could use its data.
     let is_foreign =
         |kept: &Standby| !of_this_name || (kept.reason != standby::Reason::Damaged && !kept.belongs_to(newest));
     let foreign: Vec<Reason> =
@@ -56,7 +57,7 @@ pub(super) fn adopt<'a>(
     Some(Recovery::Act(Action::AdoptRing { ring, from: newest.cluster }))
 }
 
-/// Deletes the `StatefulSet` that an earlier cluster has left, and its pods with it, once no volume claim goes with them.
+/// Deletes the `StatefulSet` of an earlier cluster and its pods, as soon as that would not delete any volume claim.
 pub(super) fn retire(left: &LeftWorkload, waiting: &mut Vec<Reason>) -> Option<Action> {
     let LeftWorkload { uid, deletes_claims, owned_claims } = left;
     if *deletes_claims {
@@ -69,10 +70,11 @@ pub(super) fn retire(left: &LeftWorkload, waiting: &mut Vec<Reason>) -> Option<A
     Some(Action::DeleteWorkload { uid: uid.clone() })
 }
 
-/// Pods that have yet to say what is on their volumes: one for each member, also of those that are no longer wanted.
+/// Returns a reason for each pod that has not reported the contents of its volume. Every member's pod must report, even beyond
+/// the desired replica count.
 fn silent(desired: &Desired, observed: &Observed, ring: &Ring) -> Vec<Reason> {
     let needed = workload::needed(desired, Some(ring), &BTreeSet::new());
-    // What is damaged may have been this cluster's own ring.
+    // A corrupt volume may have held this cluster's own ring.
     let is_own = |kept: &Standby| kept.reason == standby::Reason::Damaged && kept.cluster == Some(desired.cluster);
     let speaks = |pod: &Pod| {
         !pod.terminating && (pod.answer().is_some() || pod.standby().is_some_and(|kept| !is_own(kept)))
@@ -83,8 +85,8 @@ fn silent(desired: &Desired, observed: &Observed, ring: &Ring) -> Vec<Reason> {
     unheard.map(|ordinal| Reason::AdoptionNeeds { pod: desired.pod(ordinal) }).collect()
 }
 
-/// Why the volumes that are there may not be all that was written: all holders that have a write may be among the lost ones. Only a
-/// person can decide to go on without.
+/// Returns a reason to wait if all replicas of some write may be on missing volumes. Only an administrator can decide to continue
+/// without them.
 fn missing(observed: &Observed, ring: &Ring, present: &BTreeSet<Uuid>) -> Option<Reason> {
     let is_there = |member: &Member| present.contains(&member.incarnation);
     let short = short(ring, is_there);
@@ -101,14 +103,14 @@ fn missing(observed: &Observed, ring: &Ring, present: &BTreeSet<Uuid>) -> Option
     })
 }
 
-/// The ring as this cluster's own. Members are called as the pods in which their volumes are now: claims may have been bound to
-/// the volumes in another order.
+/// Returns the ring as this cluster's own. Each member is renamed after the pod that now has its volume, because the claims may
+/// have been bound to the volumes in a different order.
 fn carried_on(desired: &Desired, observed: &Observed, ring: &Ring) -> Ring {
     let place = |member: &Member| {
         let holds = |pod: &&Pod| pod.standby().and_then(|kept| kept.incarnation) == Some(member.incarnation);
         observed.pods.iter().find(holds)
     };
-    // Who has come to a pod from which other one.
+    // Maps the new pod name of each moved member to its previous name.
     let moved: BTreeMap<&str, &str> = ring
         .members
         .iter()
@@ -121,7 +123,7 @@ fn carried_on(desired: &Desired, observed: &Observed, ring: &Ring) -> Ring {
     for member in &mut next.members {
         let mut name = place(member).map_or(member.name.clone(), |pod| pod.name.clone());
         if place(member).is_none() {
-            // A lost one is looked for where nobody else is: there is the pod that takes its place.
+            // A member whose volume is lost gets a name that no other member uses, so that the pod of that name replaces it.
             for _ in 0..moved.len() {
                 name = moved.get(name.as_str()).map_or(name, |before| (*before).to_owned());
             }

@@ -1,15 +1,15 @@
-//! Capacity preflight: data is only moved to where it fits.
+//! Capacity preflight: data is moved only to disks that have enough free space.
 
 use super::{Desired, Observed, Reason};
 use dynamo::moves;
 use dynamo::preference::MemberIndex;
 use dynamo::ring::Ring;
 
-/// Part of a disk that stays free, for compaction and for writes that arrive meanwhile: one part in so many.
+/// One part in this many of each disk is reserved for compaction and for writes that arrive during the move.
 const RESERVE_DIVISOR: u64 = 10;
 
-/// Members whose disks are too small for what the target of `next` brings to them, by the sizes that the nodes
-/// report now. A member that does not answer is not judged: nothing moves to it either.
+/// Returns a reason for each member whose disk is too small for the data that the target of `next` assigns to it, based on the
+/// sizes that the nodes currently report. A member that does not respond is skipped, because no data moves to it either.
 pub(super) fn too_small(desired: &Desired, observed: &Observed, next: &Ring) -> Vec<Reason> {
     let served = observed.served(observed.ring().unwrap_or(next));
     moves::landing(next)
@@ -35,7 +35,7 @@ fn too_small_for(
     let volume = observed.volumes.iter().find(|volume| desired.pod(volume.ordinal) == member.name);
     let volume_bytes = desired.volume_bytes.max(volume.map_or(0, |volume| volume.has_bytes));
     let volume_bytes = u64::try_from(volume_bytes).unwrap_or(u64::MAX);
-    // Several volumes may share one file system, which then is larger than any of them should become.
+    // Several volumes may share one file system, which is then larger than any one volume should grow.
     let total = status.disk_bytes_total.min(volume_bytes);
     let room =
         status.disk_bytes_free.min(total.saturating_sub(status.bytes)).saturating_sub(total / RESERVE_DIVISOR);

@@ -1,7 +1,9 @@
-//! Volume claims that somebody has deleted while their pods run. Kubernetes keeps each until its pod ends, and its data goes with it.
+//! Handles volume claims that were deleted while their pods run. Kubernetes retains such a claim until its pod stops, and the
+//! data is then lost.
 //!
-//! So the nodes go over to new volumes one after the other, each while the others are sure to have everything. Where there is but one
-//! replica, a node first leaves the ring, and thereby hands its data to the others; a single node gets company for that.
+//! The affected nodes therefore move to new volumes one at a time, each only when the other nodes are certain to have all its
+//! data. With n = 1, a node first leaves the ring, which transfers its data to the other nodes. A single-node cluster temporarily
+//! gets a second node for this.
 
 use super::replace::{give_up, needs};
 use super::{Action, Desired, Observed, Pod, Reason, Volume, prove};
@@ -10,7 +12,7 @@ use std::borrow::Cow;
 use std::collections::BTreeSet;
 use uuid::Uuid;
 
-/// Pods that lose their volumes when they end, though they are wanted. A volume that is of no use any more is another matter: see
+/// Returns the desired pods that will lose their volumes when they stop. Volumes that are already unusable are handled by
 /// [`super::replace`].
 fn losing<'a>(desired: &Desired, observed: &'a Observed) -> impl Iterator<Item = (&'a Volume, &'a Pod)> {
     let replicas = desired.replicas;
@@ -20,13 +22,13 @@ fn losing<'a>(desired: &Desired, observed: &'a Observed) -> impl Iterator<Item =
     deleted.filter_map(move |volume| Some((volume, observed.pod(volume.ordinal).filter(is_used)?)))
 }
 
-/// The node that has to hand its data over, since nobody else has it.
+/// Returns the ordinal of the node that must transfer its data first, because it has the only copy.
 pub(super) fn vacated(desired: &Desired, observed: &Observed) -> Option<u32> {
     let alone = desired.quorums.n == 1;
     losing(desired, observed).find(|(_, pod)| alone && pod.answer().is_some()).map(|(volume, _)| volume.ordinal)
 }
 
-/// What is wanted, and one node more while a single one has to hand its data over.
+/// Returns the desired state, with a second node while the only node has to transfer its data.
 pub(super) fn with_room<'a>(desired: &'a Desired, observed: &Observed) -> Cow<'a, Desired> {
     match desired.replicas == 1 && observed.ring().is_some() && vacated(desired, observed).is_some() {
         true => Cow::Owned(Desired { replicas: 2, ..desired.clone() }),
@@ -34,7 +36,7 @@ pub(super) fn with_room<'a>(desired: &'a Desired, observed: &Observed) -> Cow<'a
     }
 }
 
-/// Gives the first such node a new volume, and says what the others wait for.
+/// Replaces the volume of the first node that can safely lose it, and reports what the other nodes wait for.
 pub(super) fn renew(
     desired: &Desired,
     observed: &Observed,
@@ -61,7 +63,7 @@ pub(super) fn renew(
     next.map(|(volume, pod)| give_up(volume, pod, "somebody deleted it while the pod ran".to_owned()))
 }
 
-/// What has to come before this pod may lose its volume, as a clause.
+/// Returns the unmet precondition for this pod to lose its volume, as a clause for the status message.
 fn obstacle(
     observed: &Observed,
     ring: &Ring,
@@ -70,7 +72,7 @@ fn obstacle(
     is_vacated: bool,
 ) -> Option<String> {
     let Some(answer) = pod.answer() else { return Some(format!("{} answers", pod.name)) };
-    // Nothing depends on one that is no member.
+    // No data depends on a node that is not a member.
     let member = ring.member_by_incarnation(answer.incarnation)?;
     if is_vacated {
         return prove(ring, member, Some(answer)).err().map(|_| "the other nodes have its data".to_owned());

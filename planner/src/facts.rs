@@ -1,4 +1,4 @@
-//! What the planner decides from: what is wanted, and what was observed just now. Plain data, no client.
+//! The planner's inputs: the desired state and the observed state. Plain data, without any API client.
 
 use super::{LastBackup, Loss};
 use annulus_proto::v1::{NodeStatus, standby};
@@ -8,46 +8,46 @@ use dynamo::token::PartitionCount;
 use std::collections::{BTreeMap, BTreeSet};
 use uuid::Uuid;
 
-/// What the user asks for, checked before.
+/// The desired state, from a validated spec.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Desired {
     /// UID of the `KeyValueCluster`.
     pub cluster: Uuid,
-    /// Its name.
+    /// Name of the cluster.
     pub name: String,
-    /// Its namespace, for the commands that people are told; empty: there is none.
+    /// Namespace of the cluster, for the commands that messages suggest. Empty outside Kubernetes.
     pub namespace: String,
-    /// How many nodes.
+    /// Number of nodes.
     pub replicas: u32,
     /// Number of partitions Q of a new ring.
     pub partitions: PartitionCount,
-    /// What nodes may write: see `Ring::level`. `None`: the newest that the members of a new ring can read; an existing ring keeps
-    /// its own.
+    /// The data level that nodes may write: see `Ring::level`. With `None`, a new ring gets the highest level that all its
+    /// members can read, and an existing ring keeps its level.
     pub level: Option<u32>,
-    /// n, r, w.
+    /// The replication factor n and the quorums r and w.
     pub quorums: Quorums,
-    /// Bytes a second that each node sends, and receives, at most by copying.
+    /// Maximum rate, in bytes per second, at which each node sends copied data, and at which it receives it.
     pub copy_bytes_per_second: u64,
-    /// Whether zones matter, so that a node without a known zone may not join.
+    /// Whether placement is zone-aware. If so, a node with an unknown zone may not join.
     pub zones: bool,
-    /// Weight of the nodes in a zone, where it is not 1.
+    /// Weight of the nodes in each zone. The default is 1.
     pub zone_weights: BTreeMap<String, u32>,
-    /// How long a volume must have been out of reach for good before it is given up.
+    /// How long a volume must have been permanently unreachable before it is replaced.
     pub replace_after_seconds: u64,
-    /// Whether a proven volume is deleted after a scale in.
+    /// Whether the volume of a member that was removed with a proof is deleted after scaling in.
     pub delete_on_scale_in: bool,
-    /// Wanted size of each volume, in bytes; 0: they stay as they are.
+    /// Desired size of each volume, in bytes. 0 leaves the sizes unchanged.
     pub volume_bytes: u128,
-    /// Whether what is lost is noted before anything follows from it, and said until a person has confirmed it.
+    /// Whether data loss is recorded in the status before the ring changes, and reported until an administrator confirms it.
     pub notes_losses: bool,
-    /// Whether the user forbids to act.
+    /// Whether the user has paused all actions.
     pub paused: bool,
 }
 
-/// What was observed, each part read live for this very plan.
+/// The observed state. Every part is read live for each plan, not from a cache.
 #[derive(Clone, Debug, Default)]
 pub struct Observed {
-    /// Whether every object but the ring's `ConfigMap` is there as it would be built now.
+    /// Whether all objects except the ring's `ConfigMap` exist and match the current spec.
     pub objects: Objects,
     /// The `StatefulSet`, if there is one.
     pub workload: Option<Workload>,
@@ -57,34 +57,34 @@ pub struct Observed {
     pub volumes: Vec<Volume>,
     /// The ring's `ConfigMap`.
     pub stored: StoredRing,
-    /// Epoch in the resource's own status: above zero proves that this cluster has had a ring.
+    /// The epoch in the resource's status. A value above zero proves that this cluster has had a ring.
     pub known_epoch: u64,
-    /// Whether a document was published less than a second ago.
+    /// Whether a ring was published less than a second ago.
     pub published_just_now: bool,
-    /// Pods of the cluster that lack its labels, by name and UID: neither Kubernetes nor Services count them in.
+    /// Name and UID of the cluster's pods that lack its labels, and that Kubernetes and the Services therefore ignore.
     pub unlabelled: Vec<(String, String)>,
-    /// Pods of an earlier cluster of the same name that are still there.
+    /// Remaining pods of an earlier cluster of the same name.
     pub predecessors: Vec<String>,
-    /// The `StatefulSet` that such a cluster has left, if nobody owns it.
+    /// The `StatefulSet` of an earlier cluster of the same name, if it has no owner.
     pub left_workload: Option<LeftWorkload>,
-    /// Incarnations whose data a person has given up.
+    /// Incarnations whose data an administrator has abandoned.
     pub given_up: BTreeSet<Uuid>,
-    /// What is lost, as the status says, and no person has confirmed.
+    /// Data loss that the status records and that no administrator has confirmed.
     pub loss: Option<Loss>,
-    /// The last backup; if something is lost, the last one from before that.
+    /// The latest backup or, after data loss, the latest backup from before the loss.
     pub last_backup: Option<LastBackup>,
-    /// `PersistentVolumes` that are left of deleted claims, by ordinal of the pods that ran on them.
+    /// Released `PersistentVolumes` of deleted claims, by the ordinal of the pod that used them.
     pub released: BTreeMap<u32, String>,
 }
 
 /// State of the objects that are built from the spec alone.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Objects {
-    /// All there, all as built.
+    /// All objects exist and match the spec.
     Current,
-    /// All there and as built; to be written again all the same, which undoes what somebody else has changed in them.
+    /// All objects exist and match the spec, but are due to be applied again, which reverts external changes to them.
     Due,
-    /// Something is missing or was built from another spec.
+    /// An object is missing or was built from a different spec.
     #[default]
     Differ,
 }
@@ -92,37 +92,37 @@ pub enum Objects {
 /// The `StatefulSet`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Workload {
-    /// `.spec.replicas` as it is.
+    /// The current `.spec.replicas`.
     pub replicas: u32,
-    /// Replicas that the operator last wrote; another number in `replicas` was put there by somebody else.
+    /// The replica count that the operator last wrote. If `replicas` differs, it was changed outside the operator.
     pub replicas_written: Option<u32>,
     /// Revision that new pods get.
     pub revision: String,
-    /// Incarnations whose pods were let go on proof, as the operator noted in the write that let them go.
+    /// Incarnations whose pods were removed with a proof. The operator records them in the same write that removes the pods.
     pub proven: BTreeSet<Uuid>,
     /// For compare-and-swap.
     pub resource_version: String,
-    /// Why Kubernetes makes no more of its pods, in its words.
+    /// The message with which Kubernetes refuses to create more pods.
     pub refused: Option<String>,
-    /// Since when, in seconds, it was last asked to try again, if ever.
+    /// Seconds since the operator last made Kubernetes retry the creation of pods, if ever.
     pub retried_seconds: Option<u64>,
 }
 
-/// A `StatefulSet` that a deleted cluster has left.
+/// A `StatefulSet` left behind by a deleted cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LeftWorkload {
-    /// Its UID.
+    /// UID of the `StatefulSet`.
     pub uid: String,
-    /// Whether volume claims are deleted with it, by its own policy.
+    /// Whether its retention policy deletes the volume claims with it.
     pub deletes_claims: bool,
-    /// Volume claims that go when it does: it owns them, or they are deleted and its pods keep them.
+    /// Volume claims that would be deleted with it: those that it owns, and deleted claims that only its pods keep alive.
     pub owned_claims: Vec<String>,
 }
 
 /// One pod.
 #[derive(Clone, Debug)]
 pub struct Pod {
-    /// `NAME-ORDINAL`, which is the name of its member too.
+    /// `NAME-ORDINAL`, which is also the name of its ring member.
     pub name: String,
     /// Its ordinal.
     pub ordinal: u32,
@@ -130,70 +130,70 @@ pub struct Pod {
     pub uid: String,
     /// Its address, once it has one.
     pub ip: Option<std::net::IpAddr>,
-    /// `host:port` where the other nodes reach it, also after a restart.
+    /// The `host:port` at which other nodes reach it. Stable across restarts.
     pub peer_address: String,
-    /// The same for Redis clients.
+    /// The `host:port` at which Redis clients reach it. Stable across restarts.
     pub client_address: String,
-    /// Whether Kubernetes says it is ready.
+    /// Whether Kubernetes reports it as ready.
     pub ready: bool,
-    /// Whether the node's container runs at all.
+    /// Whether the node's container is running.
     pub running: bool,
     /// Whether it is being deleted.
     pub terminating: bool,
-    /// Whether it was made a moment ago, and its node may be on its way up.
+    /// Whether it was just created, so that its node may still be starting.
     pub starting: bool,
-    /// Its host, if that has not been heard of for a while.
+    /// The name of its host, if that host has stopped reporting to Kubernetes.
     pub silent_host: Option<String>,
-    /// For how long no Node could be found for it; `None` when it has one.
+    /// How long it has been unschedulable. `None` if it has a host.
     pub unscheduled_seconds: Option<u64>,
-    /// Revision it was made from.
+    /// The `StatefulSet` revision from which it was created.
     pub revision: String,
-    /// Failure domain of its host, where one is known.
+    /// Failure domain of its host, if known.
     pub zone: Option<String>,
-    /// What its node says.
+    /// The result of querying its node.
     pub node: Observation,
 }
 
-/// What was learnt from a node. An error is no fact about data.
+/// The result of querying a node's status. An error proves nothing about its data.
 #[derive(Clone, Debug)]
 pub enum Observation {
-    /// The node answered, and serves.
+    /// The node responded and is serving.
     Answer(Box<Answer>),
-    /// It answered that it cannot use its data. For clients, peers and the moves it is as good as silent.
+    /// The node responded that it cannot use its data. Clients, peers and rebalancing treat it as down.
     Standby(Box<Standby>),
-    /// It did not, or what it said could not be read.
+    /// The node did not respond, or its response was invalid.
     NoAnswer(String),
 }
 
-/// What a node said of itself.
+/// The status reported by a serving node.
 #[derive(Clone, Debug)]
 pub struct Answer {
     /// Identity of its data directory.
     pub incarnation: Uuid,
-    /// Cluster it belongs to; `None` while it belongs to none.
+    /// The cluster that it belongs to, if any.
     pub cluster: Option<Uuid>,
-    /// Everything.
+    /// The complete status.
     pub status: NodeStatus,
-    /// The ring document it holds, fetched only where the `ConfigMap` is lost, damaged or older.
+    /// The ring document that it holds. Fetched only if the `ConfigMap` is missing, corrupt or older.
     pub held: Option<Box<Ring>>,
-    /// It holds one that none of the known keys has signed.
+    /// Whether it holds a ring that no known key has signed.
     pub unverified: bool,
 }
 
-/// What a node says that serves nobody.
+/// The status reported by a node that is not serving, because it cannot use its data.
 #[derive(Clone, Debug, Default)]
 pub struct Standby {
-    /// Why.
+    /// Why it is not serving.
     pub reason: standby::Reason,
-    /// The same in words.
+    /// The reason as a message.
     pub why: String,
     /// Identity of its data directory, if that can be read.
     pub incarnation: Option<Uuid>,
     /// Cluster that the data belongs to, if that can be read.
     pub cluster: Option<Uuid>,
-    /// Whether it holds a ring that can be read.
+    /// Whether it holds a readable ring.
     pub holds_ring: bool,
-    /// That ring document, whoever has signed it.
+    /// The ring document that it holds, regardless of who signed it.
     pub held: Option<Box<Ring>>,
 }
 
@@ -206,34 +206,34 @@ pub struct Volume {
     pub ordinal: u32,
     /// Its UID.
     pub uid: String,
-    /// Whether a volume was ever bound to it; without one no node can have stored anything.
+    /// Whether a volume was ever bound to it. If not, no node can have stored any data.
     pub bound: bool,
     /// Whether it is being deleted.
     pub terminating: bool,
-    /// Cluster it was made for: this one, or an earlier one of the same name.
+    /// The cluster for which it was created: this one, or an earlier one of the same name.
     pub cluster: Option<Uuid>,
-    /// Size asked for, in bytes.
+    /// Requested size, in bytes.
     pub bytes: u128,
-    /// Size that it has, in bytes; 0: none yet.
+    /// Actual size, in bytes. 0 if it has no volume yet.
     pub has_bytes: u128,
-    /// Why no Node can ever reach it again, if so.
+    /// If the volume is permanently unreachable from every host, the reason.
     pub stranded: Option<String>,
 }
 
 /// The ring's `ConfigMap`.
 #[derive(Clone, Debug, Default)]
 pub enum StoredRing {
-    /// There is none.
+    /// The `ConfigMap` does not exist.
     #[default]
     Missing,
-    /// It holds no document of this cluster.
+    /// It contains no valid ring document of this cluster.
     Damaged {
         /// For compare-and-swap.
         resource_version: String,
         /// Why it cannot be used.
         why: String,
     },
-    /// It holds this document.
+    /// It contains a valid ring document.
     Held {
         /// The document.
         ring: Box<Ring>,
@@ -255,7 +255,8 @@ impl Desired {
         name.strip_prefix(&self.name)?.strip_prefix('-')?.parse().ok()
     }
 
-    /// Whether a volume is this cluster's, so that it may be deleted: made for it, or taken over with its ring.
+    /// Whether a volume belongs to this cluster and may therefore be deleted: it was created for the cluster, or adopted with its
+    /// ring.
     #[must_use]
     pub fn owns(&self, ring: Option<&Ring>, volume: &Volume) -> bool {
         let pod = self.pod(volume.ordinal);
@@ -265,7 +266,7 @@ impl Desired {
 }
 
 impl Observation {
-    /// Reads what a node says of itself.
+    /// Parses a node's status.
     #[must_use]
     pub fn read(status: NodeStatus) -> Self {
         let read = match &status.standby {
@@ -289,8 +290,8 @@ impl Standby {
         })
     }
 
-    /// Whether its data is that of this ring's cluster, under whichever UID: it is a member, or its own ring has the same hash key,
-    /// which a cluster keeps for good.
+    /// Whether the node's data belongs to this ring's cluster, under any UID. That is the case if the node is a member, or if its
+    /// own ring has the same hash key, which never changes in a cluster.
     #[must_use]
     pub fn belongs_to(&self, ring: &Ring) -> bool {
         self.incarnation.is_some_and(|incarnation| ring.member_by_incarnation(incarnation).is_some())
@@ -299,10 +300,10 @@ impl Standby {
 }
 
 impl Answer {
-    /// Reads the identities in a status.
+    /// Parses the incarnation and the cluster UID in a status.
     ///
     /// # Errors
-    /// [`FieldError`] when one is no UUID.
+    /// Fails with [`FieldError`] if either is not a UUID.
     pub fn read(status: NodeStatus) -> Result<Self, FieldError> {
         let incarnation = uuid_from("incarnation", &status.incarnation)?;
         let cluster = match status.cluster.is_empty() {
@@ -326,13 +327,13 @@ impl Observed {
         self.volumes.iter().find(|volume| volume.ordinal == ordinal)
     }
 
-    /// Whether the volume of this pod has been out of reach for good for as long as the spec asks for.
+    /// Whether this pod's volume has been permanently unreachable for at least `spec.replaceAfter`.
     pub(super) fn is_volume_lost(&self, desired: &Desired, pod: &Pod) -> bool {
         let stranded = self.volume(pod.ordinal).is_some_and(|volume| volume.stranded.is_some());
         stranded && pod.unscheduled_seconds.is_some_and(|seconds| seconds >= desired.replace_after_seconds)
     }
 
-    /// What the node of this incarnation said, if it answered.
+    /// The status of the node with this incarnation, if it responded.
     #[must_use]
     pub fn answer_of(&self, incarnation: Uuid) -> Option<&Answer> {
         self.pods.iter().filter_map(Pod::answer).find(|answer| answer.incarnation == incarnation)
@@ -347,21 +348,21 @@ impl Observed {
         }
     }
 
-    /// Whether the volume of a pod goes when the pod does, since somebody has deleted its claim.
+    /// Whether the pod's volume claim was deleted, so that the volume is lost when the pod stops.
     #[must_use]
     pub fn loses_volume(&self, pod: &Pod) -> bool {
         self.volume(pod.ordinal).is_some_and(|volume| volume.terminating)
     }
 
-    /// Whether no pod may be evicted: some data has fewer copies than it should have, or would have once a pod goes whose volume claim
-    /// was deleted.
+    /// Whether evictions must be blocked: some data is under-replicated, or would be if a pod with a deleted volume claim
+    /// stopped.
     #[must_use]
     pub fn forbids_drains(&self) -> bool {
         let mut serving = self.pods.iter().filter(|pod| pod.ready && !pod.terminating);
         self.ring().is_some_and(Ring::lacks_copies) || serving.any(|pod| self.loses_volume(pod))
     }
 
-    /// What the members of a ring that answer serve of it.
+    /// Totals the partition replicas that the responding members of `ring` serve.
     #[must_use]
     pub fn served(&self, ring: &Ring) -> Served {
         let mut served = Served::default();
@@ -375,17 +376,18 @@ impl Observed {
     }
 }
 
-/// Replicas of partitions that serve: not those that are being copied, nor what is left over from an earlier rebalance.
+/// Totals of the partition replicas that are being served. Excludes replicas that are being copied, and leftovers from an earlier
+/// rebalance.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Served {
-    /// How many.
+    /// Number of partition replicas.
     pub replicas: u64,
-    /// Bytes of their keys and objects.
+    /// Size of their keys and objects, in bytes.
     pub bytes: u64,
 }
 
 impl Served {
-    /// Bytes that so many replicas of their mean size have.
+    /// Estimates the size of `replicas` partition replicas from the mean size.
     #[must_use]
     pub fn bytes_of(self, replicas: u64) -> u64 {
         let product = u128::from(self.bytes) * u128::from(replicas);
@@ -394,7 +396,7 @@ impl Served {
 }
 
 impl Pod {
-    /// What its node said, if it answered.
+    /// The status of its node, if the node responded and is serving.
     #[must_use]
     pub fn answer(&self) -> Option<&Answer> {
         match &self.node {
@@ -403,7 +405,7 @@ impl Pod {
         }
     }
 
-    /// What its node said, if it cannot use its data.
+    /// The status of its node, if the node cannot use its data.
     #[must_use]
     pub fn standby(&self) -> Option<&Standby> {
         match &self.node {

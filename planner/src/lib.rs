@@ -1,9 +1,9 @@
-//! The planner: from what is wanted and what was observed to at most one next action, and the reasons for all that
-//! waits. Pure: no client, no clock, no memory. Whatever it must remember is in the objects that it observes, so an
-//! operator that dies after any write, or is replaced by another, goes on from there.
+//! The planner maps the desired and the observed state to at most one next action, and to the reasons why other work is waiting.
+//! It is a pure function, without an API client, a clock or state. Everything that it must remember is stored in the objects that
+//! it observes, so an operator that crashes after any write, or is replaced, resumes from there.
 //!
-//! `operator/tests/operator/decisions.md` has the table of its decisions; a test compares the two. The operator, `annulus-node dev`,
-//! the simulation and the tests under real faults all do what it says.
+//! `operator/tests/operator/decisions.md` lists its decisions, and a test checks that table against the code. The operator,
+//! `annulus-node dev`, the simulation and the fault injection tests all use this planner.
 #![forbid(unsafe_code)]
 
 mod action;
@@ -39,20 +39,20 @@ use dynamo::token::HashKey;
 use std::collections::BTreeSet;
 use uuid::Uuid;
 
-/// What to do next, and what waits.
+/// The next action, and the reasons why other work is waiting.
 #[derive(Clone, Debug, Default)]
 pub struct Plan {
-    /// The one next action.
+    /// The next action, if any.
     pub action: Option<Action>,
-    /// Everything that waits.
+    /// The reasons why other work is waiting.
     pub waiting: Vec<Reason>,
-    /// Pods whose nodes have an older ring than the published one. They are handed it again, which is harmless at
-    /// any time and therefore no action of its own.
+    /// Pods whose nodes have an older ring than the published one. The ring is sent to them again, which is always safe and
+    /// therefore not a separate action.
     pub lagging: Vec<String>,
 }
 
-/// At most one next action, and the reasons for all that waits. `fresh` becomes the hash key if this makes the
-/// cluster's first ring; it must come from a good source of randomness.
+/// Returns at most one next action, and the reasons why other work is waiting. `fresh` becomes the hash key if the plan creates
+/// the cluster's first ring, and must come from a good source of randomness.
 #[must_use]
 pub fn plan(desired: &Desired, observed: &Observed, fresh: HashKey) -> Plan {
     let desired = &*claims::with_room(desired, observed);
@@ -88,12 +88,12 @@ fn decide(desired: &Desired, observed: &Observed, fresh: HashKey, waiting: &mut 
     if let Some(left) = observed.left_workload.as_ref().filter(|_| observed.ring().is_none()) {
         return adopt::retire(left, waiting);
     }
-    // They may still write to volumes that this cluster is to have.
+    // The earlier cluster's pods may still write to volumes that this cluster will adopt.
     if !observed.predecessors.is_empty() && observed.ring().is_none() {
         waiting.push(Reason::Predecessor { pods: observed.predecessors.clone() });
         return None;
     }
-    // Raising is always safe, so a number that somebody else lowered is put back in passing.
+    // Raising the replica count is always safe, so this write also reverts an external decrease.
     let write_again = |workload: &Workload| Action::ApplyObjects {
         replicas: workload.replicas_written.map_or(workload.replicas, |written| written.max(workload.replicas)),
         proven: workload.proven.clone(),
@@ -117,11 +117,11 @@ fn decide(desired: &Desired, observed: &Observed, fresh: HashKey, waiting: &mut 
             .or_else(|| rollout::broken(observed, workload)),
     };
     let retry = workload::refused(observed, workload, waiting);
-    // Last, so that a wish does not wait for it.
+    // The periodic reapply comes last, so that it does not delay a requested change.
     action.or(retry).or_else(|| (observed.objects == Objects::Due).then(|| write_again(workload)))
 }
 
-/// The ring is known: members first, then the pods and volumes that follow from it.
+/// Decides when the ring is known: membership changes first, then the resulting changes to pods and volumes.
 fn with_ring(
     desired: &Desired,
     observed: &Observed,
@@ -167,7 +167,7 @@ fn with_ring(
         .or_else(|| volumes::grow(desired, observed))
 }
 
-/// The next step towards the wish; towards as much of it as fits on the disks, if not all of it does.
+/// Returns the next step towards the desired ring, omitting changes whose data would not fit on the disks.
 fn advance(
     desired: &Desired,
     observed: &Observed,
@@ -191,7 +191,7 @@ fn advance(
     moves::advance(ring, &wish::without_shrinking(wish, desired, ring), &reports)
 }
 
-/// Pods whose nodes answer with an older epoch than the published one, or have yet to take over their volumes.
+/// Returns the pods whose nodes report an older epoch than the published one, or have yet to adopt their volumes.
 fn lagging(desired: &Desired, observed: &Observed) -> Vec<String> {
     let Some(ring) = observed.ring() else {
         return Vec::new();

@@ -1,8 +1,8 @@
-//! Data of which no copy is left, and data that only a volume has which its node has lost.
+//! Detects data of which no copy is left, and data whose only copy may be on a released volume.
 //!
-//! The ring soon forgets members whose volumes are gone. So what is lost with them is noted in the status before a ring follows from it, and
-//! is said until a person has confirmed it. While the volume of a deleted claim is left and may have the last copy of something, no other
-//! node takes its place: its data would be refused from then on.
+//! Members whose volumes are gone are soon dropped from the ring. The loss is therefore recorded in the status before the ring
+//! changes, and is reported until an administrator confirms it. While the released volume of a deleted claim may have the last
+//! copy of some data, its member is not replaced, because the volume's data would be rejected from then on.
 
 use super::{Desired, Observed, Plan, Reason, wish};
 use dynamo::preference::MemberIndex;
@@ -10,37 +10,37 @@ use dynamo::ring::{Member, Placement, Ring};
 use std::collections::BTreeSet;
 use uuid::Uuid;
 
-/// What was lost.
+/// A record of data loss.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Loss {
-    /// Partitions of which all complete copies are gone.
+    /// Number of partitions that have lost all complete copies.
     pub partitions: usize,
-    /// Names of the members that had them.
+    /// Names of the members that stored them.
     pub members: Vec<String>,
-    /// The same members.
+    /// Incarnations of those members, in the same order.
     pub incarnations: Vec<Uuid>,
 }
 
-/// A backup that a person can bring lost data back from.
+/// A backup from which an administrator can restore lost data.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LastBackup {
-    /// Its name.
+    /// Name of the backup.
     pub name: String,
-    /// When it was complete.
+    /// When it completed.
     pub at: String,
-    /// Keys in it.
+    /// Number of keys in it.
     pub keys: i64,
 }
 
 impl Loss {
-    /// What the status of this cluster says of it. `backup`: the last one from before.
+    /// Converts the loss into a reason for the cluster's status. `backup` is the latest backup from before the loss.
     #[must_use]
     pub fn reason(self, cluster: &str, namespace: &str, backup: Option<&LastBackup>) -> Reason {
         let (cluster, namespace) = (cluster.to_owned(), namespace.to_owned());
         Reason::DataLost { cluster, namespace, loss: self, backup: backup.cloned().map(Box::new) }
     }
 
-    /// Together with another loss. Both may be of the same partitions if they are of the same members.
+    /// Merges two losses. If they share a member, they may concern the same partitions, so the counts are not added.
     fn and(&self, other: &Self, partitions_max: usize) -> Self {
         let is_known = |incarnation: &Uuid| self.incarnations.contains(incarnation);
         let mut both = self.clone();
@@ -59,7 +59,7 @@ impl Loss {
 }
 
 impl Plan {
-    /// What is lost and not confirmed, for the status: what this plan has found, and what was known.
+    /// Returns the unconfirmed loss for the status, both previously recorded and found by this plan.
     #[must_use]
     pub fn loss<'a>(&'a self, observed: &'a Observed) -> Option<&'a Loss> {
         let found = self.waiting.iter().find_map(|reason| match reason {
@@ -70,7 +70,7 @@ impl Plan {
     }
 }
 
-/// What was lost as far as is known, unless all who had it are back.
+/// Returns the recorded loss, unless all its members are back.
 pub(super) fn known(observed: &Observed) -> Option<&Loss> {
     let is_back = |incarnation: &Uuid| {
         let member = observed.ring().and_then(|ring| ring.member_by_incarnation(*incarnation));
@@ -79,7 +79,7 @@ pub(super) fn known(observed: &Observed) -> Option<&Loss> {
     observed.loss.as_ref().filter(|loss| !loss.incarnations.iter().all(is_back))
 }
 
-/// What is lost and not in the status yet, together with what is.
+/// If there is a loss that the status does not record yet, returns it merged with the recorded loss.
 pub(super) fn unnoted(desired: &Desired, observed: &Observed, ring: &Ring, gone: &BTreeSet<Uuid>) -> Option<Loss> {
     let is_new = |member: &Member| !member.gone && gone.contains(&member.incarnation);
     if !desired.notes_losses || !ring.members.iter().any(is_new) {
@@ -92,7 +92,7 @@ pub(super) fn unnoted(desired: &Desired, observed: &Observed, ring: &Ring, gone:
         let holders = placement.holders().into_iter().filter_map(|index| ring.member(index));
         let (lost, left): (Vec<&Member>, Vec<&Member>) =
             holders.partition(|member| member.gone || gone.contains(&member.incarnation));
-        // One that is being filled has all of the partition once it says so.
+        // A replica that is being filled has the whole partition once it reports the partition as synced.
         let is_filled = |member: &Member| {
             let report = reports.get(&member.incarnation);
             report.is_some_and(|report| report.synced.contains(&(partition, placement.epoch)))
@@ -114,8 +114,8 @@ pub(super) fn unnoted(desired: &Desired, observed: &Observed, ring: &Ring, gone:
     (!loss.incarnations.iter().all(is_noted)).then(|| noted.and(&loss, ring.partitions.len()))
 }
 
-/// Members that are gone and whose volumes are left, where so few other copies answer that some writes may be on none of them. Nobody
-/// takes their places.
+/// Returns the members that must not be replaced yet: they are gone, their released volumes still exist, and so few other
+/// replicas respond that some writes may exist only on those volumes.
 pub(super) fn awaited(
     desired: &Desired,
     observed: &Observed,
@@ -147,7 +147,7 @@ pub(super) fn awaited(
     needed.into_iter().map(|(member, _)| member.incarnation).collect()
 }
 
-/// Partitions that may lack writes: so many of their holders are missing that all which have a write may be among those.
+/// Returns the partitions that may lack acknowledged writes, because their missing replicas could form a write quorum.
 pub(super) fn short(ring: &Ring, is_there: impl Fn(&Member) -> bool) -> Vec<&Placement> {
     let there: BTreeSet<MemberIndex> =
         ring.members.iter().filter(|member| is_there(member)).map(|member| member.index).collect();
@@ -158,7 +158,7 @@ pub(super) fn short(ring: &Ring, is_there: impl Fn(&Member) -> bool) -> Vec<&Pla
     ring.partitions.iter().filter(is_short).collect()
 }
 
-/// Whether a member answers, and its volume is there to stay.
+/// Whether a member responds and is not about to lose its volume.
 fn keeps_data(observed: &Observed, member: &Member) -> bool {
     observed.pods.iter().any(|pod| {
         pod.answer().is_some_and(|answer| answer.incarnation == member.incarnation)

@@ -1,5 +1,5 @@
-//! Rings without Kubernetes: on one machine, in the simulation, under real faults. They have processes where a cluster has pods
-//! and directories where it has volumes; the planner is the same.
+//! Adapts the planner to rings without Kubernetes: on one machine, in the simulation and in the fault injection tests. Processes
+//! stand in for pods, and directories for volumes.
 
 use super::{Action, Desired, Objects, Observation, Observed, Pod, StoredRing, Volume, Workload};
 use annulus_proto::v1::NodeStatus;
@@ -8,35 +8,36 @@ use dynamo::token::PartitionCount;
 use std::collections::{BTreeMap, BTreeSet};
 use uuid::Uuid;
 
-/// Volumes of any size are as large as wanted.
+/// The desired and the actual size of every directory, so that no volume is ever too small.
 const VOLUME_BYTES: u128 = u128::MAX;
 
-/// What such a ring keeps between two rounds.
+/// The state that a ring without Kubernetes retains between reconciles.
 #[derive(Clone, Debug, Default)]
 pub struct Processes {
-    /// Nodes with lower ordinals run.
+    /// Number of nodes: those with lower ordinals run.
     pub count: u32,
-    /// Incarnations that were let go on proof.
+    /// Incarnations that were removed with a proof.
     pub proven: BTreeSet<Uuid>,
-    /// The ring that was published last.
+    /// The most recently published ring.
     pub ring: Option<Box<Ring>>,
 }
 
-/// One node that shall run.
+/// A node that should be running.
 #[derive(Clone, Debug)]
 pub struct Process {
     /// Its ordinal.
     pub ordinal: u32,
-    /// `host:port` where the other nodes reach it.
+    /// The `host:port` at which other nodes reach it.
     pub peer_address: String,
-    /// The same for Redis clients.
+    /// The `host:port` at which Redis clients reach it.
     pub client_address: String,
-    /// What it says, if it answers.
+    /// Its status, if it responded.
     pub status: Option<NodeStatus>,
 }
 
 impl Desired {
-    /// So many nodes called `NAME-ORDINAL`, without zones. Directories of nodes that were let go are kept.
+    /// Returns the desired state for `replicas` nodes named `NAME-ORDINAL`, without zones. The directories of removed nodes are
+    /// retained.
     #[must_use]
     pub fn processes(
         cluster: Uuid,
@@ -67,7 +68,7 @@ impl Desired {
 }
 
 impl Processes {
-    /// What the planner decides from: these nodes, and the ordinals of which there is a directory.
+    /// Builds the observed state from the given nodes and the ordinals that have a directory.
     pub fn observed(
         &self,
         desired: &Desired,
@@ -104,8 +105,8 @@ impl Processes {
         }
     }
 
-    /// Takes over what an action decides: how many nodes run, and the ring. Whoever calls it starts and ends processes, removes
-    /// the directory that [`Action::DeleteVolume`] or [`Action::ReplaceVolume`] names, and hands out the ring.
+    /// Records the node count or the ring that an action sets. The caller must start and stop the processes, remove the directory
+    /// that [`Action::DeleteVolume`] or [`Action::ReplaceVolume`] names, and distribute the ring.
     pub fn apply(&mut self, action: &Action) {
         match action {
             Action::ApplyObjects { replicas, proven } | Action::ScaleWorkload { replicas, proven, .. } => {

@@ -1,11 +1,12 @@
-//! The proof that a leaving member is dispensable. An unreachable node or a failed request is never proof.
+//! The proof that a leaving member can be removed safely. An unreachable node or a failed request never counts as proof.
 
 use super::Answer;
 use dynamo::moves::{self, NotYet};
 use dynamo::ring::{Member, MemberState, Ring};
 use uuid::Uuid;
 
-/// That a member is in no list, owes no hints and holds nothing: made by [`prove`] alone, from its own words.
+/// Proof that a member is in no preference list, has no undelivered hints and stores no data. Only [`prove`] creates one, from
+/// the member's own report.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Proof {
     pod: String,
@@ -19,21 +20,21 @@ impl Proof {
         &self.pod
     }
 
-    /// The member.
+    /// Incarnation of the member.
     #[must_use]
     pub fn incarnation(&self) -> Uuid {
         self.incarnation
     }
 }
 
-/// Proves by the node's own answer that the leaving `member` of `ring` is dispensable.
+/// Proves, from the node's own status, that the leaving `member` of `ring` can be removed.
 ///
 /// # Errors
-/// [`NotYet`]: what is missing.
+/// Fails with [`NotYet`], which names the unmet condition.
 pub fn prove(ring: &Ring, member: &Member, answer: Option<&Answer>) -> Result<Proof, NotYet> {
     let answer = answer.ok_or(NotYet::NoAnswer)?;
     let status = &answer.status;
-    // A status without identities proves nothing.
+    // A status without a valid incarnation and cluster UID proves nothing.
     let certificate = annulus_proto::certificate(status).map_err(|_| NotYet::OtherCluster)?;
     moves::may_go(ring, member.incarnation, &certificate)?;
     if member.state != MemberState::Leaving {

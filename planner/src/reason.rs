@@ -1,4 +1,4 @@
-//! Why something waits. Each reason reaches the user: in a condition, in `status.waiting` and in the log.
+//! Reasons why work is waiting. Each is shown to the user in a condition, in `status.waiting` and in the log.
 
 mod text;
 
@@ -8,38 +8,38 @@ use super::{LastBackup, Loss};
 use dynamo::moves::{self, NotYet};
 use uuid::Uuid;
 
-/// The annotation by which a person lets the operator take up a ring that none of the known keys has signed.
+/// The annotation with which an administrator lets the operator accept a ring that no known key has signed.
 pub const TRUST_RINGS: &str = "annulus.dev/trust-rings";
 
-/// The annotation by which a person gives up what is on lost or damaged volumes, or confirms that it is lost: incarnations, separated
-/// by commas.
+/// The annotation with which an administrator abandons the data on lost or corrupt volumes, or confirms its loss. Its value is a
+/// comma-separated list of incarnations.
 pub const GIVE_UP: &str = "annulus.dev/give-up";
 
-/// One thing that waits, and for what.
+/// A reason why work is waiting.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Reason {
-    /// `spec.paused`.
+    /// `spec.paused` is set.
     Paused,
-    /// The node of a pod has not answered yet, or there is no pod yet.
+    /// A pod's node has not responded, or the pod does not exist yet.
     NoAnswer {
         /// The pod.
         pod: String,
-        /// What was tried and failed.
+        /// Why the node could not be queried.
         why: String,
     },
-    /// A newcomer has not answered, so no newcomer is planned for yet.
+    /// A joining node has not responded, so no joining node is added to the ring yet.
     JoinerSilent {
         /// The pod.
         pod: String,
     },
-    /// Kubernetes refuses to make pods, as by a quota.
+    /// Kubernetes refuses to create pods, for example because of a quota.
     PodsRefused {
-        /// How many are missing.
+        /// Number of missing pods.
         missing: usize,
-        /// What it says.
+        /// The message from Kubernetes.
         why: String,
     },
-    /// The failure domain of a newcomer is not known.
+    /// The failure domain of a joining node is unknown.
     ZoneUnknown {
         /// The pod.
         pod: String,
@@ -51,267 +51,267 @@ pub enum Reason {
         /// UID of that cluster.
         cluster: Uuid,
     },
-    /// The data of a node is damaged, so it serves nobody.
+    /// A node's data is corrupt, so the node is not serving.
     VolumeDamaged {
         /// The pod.
         pod: String,
-        /// What is wrong with it.
+        /// Description of the corruption.
         why: String,
-        /// When it is filled anew, as a clause; `None`: never by itself.
+        /// The precondition for rebuilding the node, as a clause. `None` if it will not be rebuilt automatically.
         needs: Option<String>,
-        /// The member whose data it is, if there is one.
+        /// The member that the data belongs to, if any.
         incarnation: Option<Uuid>,
     },
-    /// A node cannot use its data for another reason.
+    /// A node cannot use its data, for a reason other than corruption or foreign data.
     NodeUnable {
         /// The pod.
         pod: String,
-        /// What is wrong.
+        /// The node's error message.
         why: String,
     },
-    /// Pods of an earlier cluster of the same name are still there.
+    /// Pods of an earlier cluster of the same name still exist.
     Predecessor {
         /// The pods.
         pods: Vec<String>,
     },
-    /// Volume claims would go with the `StatefulSet` of an earlier cluster of the same name.
+    /// Deleting the `StatefulSet` of an earlier cluster of the same name would also delete volume claims.
     ClaimsOwned {
         /// The volume claims.
         claims: Vec<String>,
     },
-    /// The volumes of an earlier cluster are taken over once this pod has said what is on its own.
+    /// The volumes of an earlier cluster cannot be adopted until this pod reports the contents of its volume.
     AdoptionNeeds {
         /// The pod.
         pod: String,
     },
-    /// So many volumes of an earlier cluster are missing that some of its writes may be on none that is there.
+    /// Too many volumes of an earlier cluster are missing: some of its writes may be on none of the remaining volumes.
     VolumesMissing {
         /// Names of the members whose volumes are missing.
         members: Vec<String>,
-        /// The same members.
+        /// Incarnations of those members, in the same order.
         incarnations: Vec<Uuid>,
-        /// Partitions of which too few holders are there.
+        /// Number of partitions with too few remaining replicas.
         partitions: usize,
     },
-    /// All copies of some partitions were lost, and no person has confirmed it.
+    /// All copies of some partitions were lost, and no administrator has confirmed the loss.
     DataLost {
         /// Name of the cluster.
         cluster: String,
         /// Its namespace.
         namespace: String,
-        /// What was lost.
+        /// The lost partitions and members.
         loss: Loss,
-        /// The last backup from before that.
+        /// The latest backup from before the loss.
         backup: Option<Box<LastBackup>>,
     },
-    /// The restore that a cluster was to begin with, or to go on with, has failed. For this and the next one nothing is planned.
+    /// The initial restore of a cluster, or a later one, has failed. The planner itself reports neither this reason nor the next.
     RestoreFailed {
-        /// What was to be restored.
+        /// The source of the restore.
         from: String,
-        /// Why it was not.
+        /// Why it failed.
         why: String,
-        /// The Job that has tried. Another one is made once it is deleted.
+        /// The failed Job. Deleting it creates a new one.
         job: String,
-        /// Whether clients are kept out until it is.
+        /// Whether clients are blocked until the restore completes.
         clients_wait: bool,
-        /// Whether the cluster has followed another one, and may hold parts of two backups.
+        /// Whether the cluster has been a standby, and may therefore contain parts of two backups.
         has_followed: bool,
     },
-    /// A cluster that follows another one does not go on with its backups, or waits for nodes.
+    /// A standby cluster has stopped applying the primary's backups, or is waiting for nodes.
     NotFollowing {
-        /// The folder of the backups.
+        /// The location of the backups.
         from: String,
-        /// What was acknowledged before this time is there.
+        /// The standby contains all writes acknowledged before this time.
         up_to: String,
-        /// What keeps it.
+        /// Why it is not making progress.
         why: String,
     },
-    /// Another cluster has taken over, so that clients are kept out of this one.
+    /// Another cluster was promoted in place of this one, so this one rejects clients.
     TakenOver {
-        /// Which one, and when.
+        /// Which cluster was promoted, and when.
         by: String,
     },
-    /// Clients are kept out until a restore is complete.
+    /// Clients are blocked until a restore completes.
     Restoring {
-        /// What is restored.
+        /// The source of the restore.
         from: String,
-        /// How far it is.
+        /// Its progress.
         progress: String,
     },
-    /// Volume claims were deleted, and some writes may be on none but the volumes that are left of them.
+    /// Volume claims were deleted, and some writes may exist only on their released volumes.
     VolumesReleased {
         /// Namespace of the cluster.
         namespace: String,
-        /// The pods that ran on them.
+        /// The pods that used the volumes.
         pods: Vec<String>,
         /// The `PersistentVolumes`, in the same order.
         volumes: Vec<String>,
-        /// Partitions of which too few other holders answer.
+        /// Number of partitions of which too few other replicas respond.
         partitions: usize,
-        /// The members whose volumes they are.
+        /// The members that the volumes belong to.
         incarnations: Vec<Uuid>,
     },
-    /// The volume claim of a running pod was deleted, and goes with its data when the pod ends.
+    /// The volume claim of a running pod was deleted, and its data will be lost when the pod stops.
     ClaimDeleted {
         /// The volume claim.
         volume: String,
         /// The pod.
         pod: String,
-        /// When the node goes over to a new volume, as a clause.
+        /// The precondition for moving the node to a new volume, as a clause.
         needs: String,
-        /// The member whose data it is, if its node does not answer.
+        /// The member that the data belongs to, if its node does not respond.
         incarnation: Option<Uuid>,
     },
-    /// A newcomer still drops what it kept from an earlier membership.
+    /// A joining node is still deleting data from an earlier membership.
     JoinerDrops {
         /// The pod.
         pod: String,
-        /// Partitions it still holds.
+        /// Number of partitions that it still stores.
         partitions: u32,
     },
-    /// A pod answers with the identity of another member's volume.
+    /// A pod reports the incarnation of another member's volume.
     VolumesSwapped {
         /// Namespace of the cluster.
         namespace: String,
         /// The pod.
         pod: String,
-        /// The member whose volume it is.
+        /// The member that the volume belongs to.
         member: String,
     },
-    /// The `ConfigMap` is missing or unusable, and the ring can only be restored when this member has been asked.
+    /// The `ConfigMap` is missing or unusable, and the ring cannot be restored until this member responds.
     RestoreNeeds {
         /// The member.
         member: String,
     },
-    /// The `ConfigMap` is missing or unusable, and the key that has signed the ring of this member is lost.
+    /// The `ConfigMap` is missing or unusable, and the key that signed this member's ring is lost.
     RingUnverified {
         /// The member.
         member: String,
     },
-    /// This cluster has had a ring, and nobody holds it any more.
+    /// This cluster has had a ring, but no node holds it any more.
     RingLost {
-        /// Its epoch, as far as known.
+        /// The last known epoch.
         epoch: u64,
     },
-    /// The `ConfigMap` is damaged, and nobody holds a ring.
+    /// The `ConfigMap` is corrupt, and no node holds a ring.
     RingDamaged {
         /// Why it cannot be used.
         why: String,
     },
-    /// A volume that no pod answers for may hold a ring, so none is made.
+    /// A volume without a responding pod may contain a ring, so no new ring is created.
     VolumeMayHoldRing {
         /// The volume claim.
         volume: String,
-        /// With so many replicas there is a pod for it.
+        /// The replica count at which the volume would get a pod.
         replicas: u32,
     },
-    /// The last document was published less than a second ago.
+    /// The last ring was published less than a second ago.
     Pacing,
-    /// There are too few members yet for the wanted n.
+    /// There are not yet enough members for the desired replication factor.
     TooFewForFactor {
-        /// Members there are.
+        /// Number of members.
         members: usize,
-        /// Wanted n.
+        /// The desired replication factor.
         n: u8,
     },
-    /// A member cannot read the level that is asked for.
+    /// A member cannot read the requested data level.
     LevelUnread {
-        /// Its name.
+        /// Name of the member.
         member: String,
-        /// That level.
+        /// The requested level.
         level: u32,
     },
-    /// No plan of moves.
+    /// A rebalance is waiting for members.
     Move(moves::Reason),
-    /// The spec cannot be planned for.
+    /// No ring can be planned for the spec.
     Unplannable {
-        /// Why.
+        /// The error message.
         why: String,
     },
-    /// A leaving member is not yet proven to be dispensable.
+    /// There is no proof yet that a leaving member can be removed.
     NoProof {
         /// The pod.
         pod: String,
-        /// What is missing.
+        /// The unmet condition.
         why: NotYet,
     },
-    /// A member does not answer at the ring's epoch, so it might still send hints to those who leave.
+    /// A member has not reported the current epoch, so it might still send hints to the leaving members.
     ScaleInNeeds {
         /// The member.
         member: String,
     },
-    /// A pod that was let go is still there.
+    /// A removed pod is still terminating.
     Stopping {
         /// The pod.
         pod: String,
     },
-    /// A volume that is deleted is still there.
+    /// A deleted volume claim still exists.
     VolumeDeleting {
         /// The volume claim.
         volume: String,
     },
-    /// What is wanted does not fit on the disk of a member that would receive data.
+    /// A member's disk is too small for the data that the desired ring would move to it.
     DiskTooSmall {
         /// The pod.
         pod: String,
-        /// Bytes that would land there.
+        /// Bytes that it would receive.
         needed: u64,
-        /// Bytes that it can take.
+        /// Bytes available on its disk.
         room: u64,
     },
-    /// No Node can ever reach a volume again; it is given up in a while.
+    /// A volume is permanently unreachable from every host, and will be replaced after a delay.
     VolumeStranded {
         /// The pod.
         pod: String,
         /// The volume claim.
         volume: String,
-        /// Why.
+        /// Why it is unreachable.
         why: String,
-        /// Until it is given up.
+        /// Seconds until it is replaced.
         seconds_left: u64,
     },
-    /// A volume that can never be reached again may hold the last copy of something.
+    /// A permanently unreachable volume may have the last copy of some data.
     LastCopy {
         /// The pod.
         pod: String,
-        /// Partitions of which no other holder answers.
+        /// Number of partitions of which no other replica responds.
         partitions: usize,
-        /// The member whose volume it is.
+        /// The member that the volume belongs to.
         incarnation: Uuid,
     },
-    /// A pod has to be restarted, and something must come first.
+    /// A rolling restart is waiting for a precondition.
     RolloutNeeds {
-        /// What.
+        /// The unmet precondition.
         why: String,
     },
-    /// A node was killed not long ago since it took more memory than it may. For this and the next two nothing is planned: a
-    /// person has to know.
+    /// A node was recently killed for running out of memory. This reason and the next two only inform the administrator; the
+    /// planner takes no action for them.
     OutOfMemory {
         /// The pod.
         pod: String,
-        /// What it may take, if that is limited.
+        /// Its memory limit, if any.
         limit: Option<String>,
     },
-    /// A node refuses writes, since its disk is full.
+    /// A node rejects writes because its disk is full.
     DiskFull {
         /// The pod.
         pod: String,
     },
-    /// A volume has yet to get the size that is wanted.
+    /// A volume has not reached the desired size yet.
     VolumeGrowing {
         /// The volume claim.
         volume: String,
-        /// Size that it has.
+        /// Its current size.
         has: String,
-        /// Size that it is to get.
+        /// The desired size.
         wanted: String,
-        /// What Kubernetes says.
+        /// The message from Kubernetes.
         why: String,
     },
 }
 
 impl Reason {
-    /// One word for conditions and metrics.
+    /// Short name for conditions and metrics.
     #[must_use]
     pub fn code(&self) -> &'static str {
         match self {
@@ -363,7 +363,7 @@ impl Reason {
         }
     }
 
-    /// The pod of which this says more than that it does not answer.
+    /// Returns the pod whose failure to respond this reason explains, if any.
     pub(super) fn explains_silence_of(&self) -> Option<&String> {
         match self {
             Self::VolumeStranded { pod, .. } | Self::LastCopy { pod, .. } | Self::VolumeDamaged { pod, .. } => {
@@ -373,13 +373,13 @@ impl Reason {
         }
     }
 
-    /// Whether it stays until a person does something that the operator is told of.
+    /// Whether the reason persists until an administrator makes a change that triggers a reconcile.
     #[must_use]
     pub fn stays(&self) -> bool {
         matches!(self, Self::Paused | Self::DataLost { .. } | Self::VolumesReleased { .. })
     }
 
-    /// Whether a user has to do something, for waiting alone will not help.
+    /// Whether the reason requires manual action, because waiting will not resolve it.
     #[must_use]
     pub fn needs_help(&self) -> bool {
         matches!(

@@ -1,5 +1,5 @@
-//! Which ring there is. A ring is made only for a cluster that has none, and that takes the word of everyone who
-//! might have one; a lost `ConfigMap` is restored from the highest epoch that the nodes hold.
+//! Determines the current ring. A ring is created only for a cluster that has none, which every node that might hold one must
+//! confirm. A lost `ConfigMap` is restored from the ring with the highest epoch that the nodes hold.
 
 use super::action::Recovery;
 use super::{Action, Answer, Desired, Observation, Observed, Pod, Reason, Standby, StoredRing, adopt, wish};
@@ -9,7 +9,7 @@ use dynamo::ring::{LEVEL_FIRST, Ring};
 use dynamo::token::HashKey;
 use std::collections::BTreeSet;
 
-/// Finds the ring, or the way to one.
+/// Returns the current ring, or the next step towards one.
 pub(super) fn ring<'a>(
     desired: &Desired,
     observed: &'a Observed,
@@ -22,7 +22,7 @@ pub(super) fn ring<'a>(
             Some((from, held)) if held.epoch > ring.epoch => {
                 Recovery::Act(Action::RestoreRing { ring: Box::new(held.clone()), from: from.to_owned() })
             }
-            // An older ring was put in the place of a newer one, as by a restored backup.
+            // The `ConfigMap` was overwritten with an older ring, for example from a backup.
             _ if ring.epoch < observed.known_epoch => restore(desired, observed, "its ConfigMap", ring, waiting),
             _ => Recovery::Known(ring),
         };
@@ -35,7 +35,7 @@ pub(super) fn ring<'a>(
     }
 }
 
-/// The newest document of this cluster that a node handed over.
+/// Returns the newest ring of this cluster that was fetched from a node, with the name of its pod.
 fn newest_held<'a>(desired: &Desired, observed: &'a Observed) -> Option<(&'a str, &'a Ring)> {
     observed
         .pods
@@ -45,7 +45,7 @@ fn newest_held<'a>(desired: &Desired, observed: &'a Observed) -> Option<(&'a str
         .max_by_key(|(_, held)| held.epoch)
 }
 
-/// Restores the newest document, once nobody is left who could hold a newer one.
+/// Restores the newest ring, once every node that could hold a newer one has responded.
 fn restore<'a>(
     desired: &Desired,
     observed: &Observed,
@@ -55,16 +55,17 @@ fn restore<'a>(
 ) -> Recovery<'a> {
     let mut unheard: BTreeSet<&str> =
         observed.pods.iter().filter(|pod| !has_spoken(pod)).map(|pod| pod.name.as_str()).collect();
-    // A pod that answers with another incarnation than its member's proves that the member's volume is gone.
+    // A pod that reports a different incarnation than its member's proves that the member's volume is gone.
     let answers = |name: &str| {
         let speaks = |pod: &Pod| pod.answer().is_some() || pod.standby().is_some_and(holds_no_ring);
         observed.pods.iter().any(|pod| pod.name == name && speaks(pod))
     };
-    // Whoever was let go on proof can know no more than those who stayed: all of them knew its ring then.
+    // A member that was removed with a proof cannot hold a newer ring than the remaining members, which all had its ring at that
+    // time.
     let let_go = |incarnation| observed.workload.as_ref().is_some_and(|w| w.proven.contains(incarnation));
     let members = held.members.iter().filter(|member| !let_go(&member.incarnation));
     unheard.extend(members.map(|member| member.name.as_str()).filter(|name| !answers(name)));
-    // What is out of reach for good will never speak, and nobody acts on what it alone knows.
+    // A permanently unreachable node will never respond, and no node acts on a ring that only it holds.
     unheard.retain(|name| {
         !observed.pods.iter().any(|pod| pod.name == *name && observed.is_volume_lost(desired, pod))
     });
@@ -74,13 +75,13 @@ fn restore<'a>(
     }
     let mut ring = held.clone();
     if observed.known_epoch > ring.epoch {
-        // The newer document reached nobody, so nobody acts on it; its number is not used for another one.
+        // The newer ring reached no node, so no node acts on it. Skip its epoch, so that no epoch identifies two rings.
         ring.epoch = observed.known_epoch + 1;
     }
     Recovery::Act(Action::RestoreRing { ring: Box::new(ring), from: from.to_owned() })
 }
 
-/// Whether a pod's node answered and handed over the ring it says it has.
+/// Whether a pod's node responded and, if it holds a ring, returned that ring.
 fn has_spoken(pod: &Pod) -> bool {
     match &pod.node {
         Observation::Answer(answer) => answer.status.epoch == 0 || answer.held.is_some(),
@@ -89,13 +90,13 @@ fn has_spoken(pod: &Pod) -> bool {
     }
 }
 
-/// Whether a node that serves nobody need not be asked for a ring of this cluster: it has yet to be given one, or its data is
-/// damaged, and nobody acts on what it alone knows.
+/// Whether a non-serving node need not be queried for this cluster's ring. Either it has not received one yet, or its data is
+/// corrupt, and no node acts on a ring that only it holds.
 fn holds_no_ring(standby: &Standby) -> bool {
     matches!(standby.reason, standby::Reason::OtherCluster | standby::Reason::Damaged)
 }
 
-/// Makes the first ring, if it is certain that there has been none.
+/// Creates the first ring, if it is certain that the cluster has never had one.
 fn first<'a>(desired: &Desired, observed: &Observed, fresh: HashKey, waiting: &mut Vec<Reason>) -> Recovery<'a> {
     let before = waiting.len();
     let mut members = Vec::new();
@@ -106,7 +107,7 @@ fn first<'a>(desired: &Desired, observed: &Observed, fresh: HashKey, waiting: &m
         }
     }
     if waiting.len() == before {
-        // Those that have yet to answer may tell whose it is.
+        // Check the remaining volumes only now, because a pod that has not responded may yet reveal which cluster they belong to.
         waiting.extend(others_that_may_know(desired, observed));
     }
     if waiting.len() > before {
@@ -121,7 +122,7 @@ fn first<'a>(desired: &Desired, observed: &Observed, fresh: HashKey, waiting: &m
         return Recovery::Wait(None);
     }
     let readable = observed.pods.iter().filter_map(Pod::answer).map(wish::readable).min().unwrap_or(LEVEL_FIRST);
-    // A higher one follows once all can read it.
+    // A higher desired level is set later, when all members can read it.
     let level = desired.level.map_or(readable, |level| level.min(readable));
     let wish = wish::of(desired, members, level);
     match moves::create(desired.cluster, fresh, &wish) {
@@ -133,7 +134,7 @@ fn first<'a>(desired: &Desired, observed: &Observed, fresh: HashKey, waiting: &m
     }
 }
 
-/// The pod of a member of the first ring, with its answer that it has no ring.
+/// Returns the pod for a member of the first ring, and its status, which must show that it has no ring.
 fn newcomer<'a>(desired: &Desired, observed: &'a Observed, ordinal: u32) -> Result<(&'a Pod, &'a Answer), Reason> {
     let name = desired.pod(ordinal);
     let Some(pod) = observed.pod(ordinal) else {
@@ -161,7 +162,8 @@ fn newcomer<'a>(desired: &Desired, observed: &'a Observed, ordinal: u32) -> Resu
     Ok((pod, answer))
 }
 
-/// Volumes beyond the wanted ones that may hold a ring of this cluster, or of an earlier one of its name.
+/// Returns a reason for each volume beyond the desired replica count that may contain a ring of this cluster, or of an earlier
+/// cluster of the same name.
 fn others_that_may_know(desired: &Desired, observed: &Observed) -> Vec<Reason> {
     let empty = |ordinal| observed.pod(ordinal).and_then(Pod::answer).is_some_and(|a| a.status.epoch == 0);
     observed

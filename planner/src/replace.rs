@@ -1,9 +1,9 @@
-//! Replacing a node whose volume is of no use any more: no host can ever reach it again, or its data is damaged.
+//! Replaces a node whose volume is unusable: permanently unreachable from every host, or corrupt.
 //!
-//! One that merely does not answer is never given up. A volume out of reach is, after `spec.replaceAfter`, while every partition
-//! on it has another holder that answers. A damaged one may come back as whole, so it is given up only when the others are sure
-//! to have everything. Otherwise a person decides. The pod then comes back with a fresh volume, which makes it a new incarnation
-//! that is filled from the other replicas.
+//! A node is never replaced merely because it does not respond. An unreachable volume is abandoned after `spec.replaceAfter`, if
+//! each of its partitions has another replica that responds. A corrupt volume may turn out to be intact, so it is abandoned only
+//! when the other nodes are certain to have all its data. In all other cases an administrator decides. The pod is then recreated
+//! with an empty volume, as a new incarnation that is rebuilt from the other replicas.
 
 use super::{Action, Desired, Observed, Pod, Reason, Standby, Volume};
 use annulus_proto::v1::standby;
@@ -11,7 +11,7 @@ use dynamo::ring::{Member, Placement, Ring};
 use std::collections::BTreeSet;
 use uuid::Uuid;
 
-/// Gives up the first volume whose time has come, and says what the others wait for.
+/// Replaces the first volume that is due, and reports what the others wait for.
 pub(super) fn replace(
     desired: &Desired,
     observed: &Observed,
@@ -29,7 +29,7 @@ pub(super) fn replace(
         let members: Vec<&Member> = members(ring, pod).filter(|member| !is_gone(member)).collect();
         let damaged = pod.standby().filter(|standby| standby.reason == standby::Reason::Damaged);
         let (why, obstacle) = match (&volume.stranded, damaged) {
-            // One that Kubernetes hears of may have missed a single question.
+            // Spare a pod that Kubernetes reports as ready: it may have missed just one status request.
             _ if !pod.ready && members.iter().any(|member| observed.given_up.contains(&member.incarnation)) => {
                 ("it was given up by hand".to_owned(), None)
             }
@@ -46,7 +46,7 @@ pub(super) fn replace(
     action
 }
 
-/// Gives up a damaged volume by hand where there is no ring to tell what else has its data.
+/// Replaces a corrupt volume that an administrator has abandoned, when there is no ring to show which other nodes have its data.
 pub(super) fn given_up(observed: &Observed) -> Option<Action> {
     observed.volumes.iter().find_map(|volume| {
         let pod = observed.pod(volume.ordinal).filter(|pod| !pod.terminating)?;
@@ -56,7 +56,8 @@ pub(super) fn given_up(observed: &Observed) -> Option<Action> {
     })
 }
 
-/// The members whose data is on the volume of a pod: the one that it says itself, else those of its name.
+/// Returns the members whose data is on a pod's volume: the incarnation that the pod reports, or else all members with the pod's
+/// name.
 fn members<'a>(ring: &'a Ring, pod: &'a Pod) -> impl Iterator<Item = &'a Member> {
     let says = pod.standby().and_then(|standby| standby.incarnation);
     ring.members
@@ -74,7 +75,7 @@ pub(super) fn give_up(volume: &Volume, pod: &Pod, why: String) -> Action {
     }
 }
 
-/// What keeps a volume out of reach from being given up.
+/// Returns the reason why an unreachable volume cannot be replaced yet, if any.
 fn out_of_reach(
     desired: &Desired,
     observed: &Observed,
@@ -90,7 +91,7 @@ fn out_of_reach(
         why: why.to_owned(),
         seconds_left,
     };
-    // A pod that still has a Node is not the one that waits for the volume.
+    // The delay has not started: a pod that still has a host is not yet waiting for the volume.
     let Some(seconds) = pod.unscheduled_seconds else {
         return Some(stranded(desired.replace_after_seconds));
     };
@@ -100,7 +101,7 @@ fn out_of_reach(
         partitions: only_here(observed, ring, member),
         incarnation: member.incarnation,
     });
-    // While no node serves, time does not count.
+    // If no node is serving, report a last copy immediately instead of after the delay.
     let is_due =
         seconds >= desired.replace_after_seconds || !observed.pods.iter().any(|pod| pod.answer().is_some());
     match last_copy {
@@ -110,7 +111,7 @@ fn out_of_reach(
     }
 }
 
-/// Partitions of this member of which no other holder answers.
+/// Counts this member's partitions of which no other replica responds.
 fn only_here(observed: &Observed, ring: &Ring, member: &Member) -> usize {
     let answers = |index| ring.member(index).is_some_and(|other| observed.answer_of(other.incarnation).is_some());
     ring.partitions
@@ -120,7 +121,7 @@ fn only_here(observed: &Observed, ring: &Ring, member: &Member) -> usize {
         .count()
 }
 
-/// What keeps a damaged volume from being given up: whatever may mean that a write is nowhere else.
+/// Returns the reason why a corrupt volume cannot be replaced yet: any sign that it may have the only copy of a write.
 fn not_yet(
     observed: &Observed,
     ring: &Ring,
@@ -138,7 +139,7 @@ fn not_yet(
     })
 }
 
-/// What has to come first, as a clause, so that nothing is lost with the data of this member.
+/// Returns the unmet precondition for discarding this member's data without loss, as a clause for the status message.
 pub(super) fn needs(observed: &Observed, ring: &Ring, gone: &BTreeSet<Uuid>, damaged: &Member) -> Option<String> {
     let others = || ring.members.iter().filter(|member| member.index != damaged.index);
     let is_gone = |member: &Member| member.gone || gone.contains(&member.incarnation);
@@ -148,7 +149,8 @@ pub(super) fn needs(observed: &Observed, ring: &Ring, gone: &BTreeSet<Uuid>, dam
     if alone > 0 {
         return Some(format!("another node holds its {alone} partitions, which none does"));
     }
-    // One that holds none of these partitions may have hints for those that do. A pod that ends may take its volume with it.
+    // All members must respond, because even one that stores none of these partitions may have hints for their replicas. A
+    // terminating pod does not count, because it may lose its volume.
     let stays = |member: &Member| {
         let pods = observed.pods.iter().filter(|pod| !pod.terminating);
         pods.filter_map(Pod::answer).any(|answer| answer.incarnation == member.incarnation)
@@ -168,7 +170,7 @@ pub(super) fn needs(observed: &Observed, ring: &Ring, gone: &BTreeSet<Uuid>, dam
     }
     let owes = |pod: &&Pod| {
         let status = pod.answer().map(|answer| &answer.status);
-        // A hint for the damaged one goes to those who hold its partitions then.
+        // Hints for the corrupt member do not matter: they will be delivered to the new replicas of its partitions.
         let for_others = |hinted: &[u8]| hinted != damaged.incarnation.as_bytes();
         status.is_some_and(|said| {
             said.hints > 0 && (said.hinted.is_empty() || said.hinted.iter().any(|hinted| for_others(hinted)))

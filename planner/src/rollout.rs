@@ -1,10 +1,10 @@
-//! Rolling restarts: one pod at a time, and only while nothing else is the matter.
+//! Rolling restarts: one pod at a time, and only while the cluster is otherwise healthy.
 
 use super::{Action, Desired, Observed, Pod, Reason, Workload};
 use dynamo::ring::Ring;
 
-/// Restarts a pod that was made from an older template and whose node does not even run, or cannot use its volume. Without this, a
-/// template that cannot run could not be mended.
+/// Restarts an outdated pod whose node is not running or cannot use its volume. Otherwise a template that fails to start could
+/// never be fixed.
 pub(super) fn broken(observed: &Observed, workload: &Workload) -> Option<Action> {
     observed
         .pods
@@ -14,8 +14,8 @@ pub(super) fn broken(observed: &Observed, workload: &Workload) -> Option<Action>
         .map(restart)
 }
 
-/// Restarts the highest pod made from an older template, if every other pod serves, no partition moves, every node reaches
-/// every other, and nobody holds writes for another. One that is not ready comes first: the new template may mend it.
+/// Restarts the outdated pod with the highest ordinal, if all other pods are serving, no partition is moving, all nodes reach
+/// each other, and no hints are pending. A pod that is not ready goes first, because the new template may fix it.
 pub(super) fn next(
     desired: &Desired,
     observed: &Observed,
@@ -39,7 +39,7 @@ fn is_dead(pod: &Pod) -> bool {
     !pod.running && pod.answer().is_none()
 }
 
-/// Whether a pod is to be restarted with the current template. One that loses its volume then is another matter: see [`super::claims`].
+/// Whether a pod must be restarted with the current template. Pods that would lose their volume are handled by [`super::claims`].
 fn outdated(observed: &Observed, pod: &Pod, workload: &Workload) -> bool {
     let restarts = !pod.terminating && !observed.loses_volume(pod);
     restarts && !workload.revision.is_empty() && pod.revision != workload.revision
@@ -63,7 +63,7 @@ fn obstacle(
     if workload.replicas != desired.replicas {
         return Some("the number of pods is changing".to_owned());
     }
-    // The template that it was made from may keep it from the others, which then wait for it, too.
+    // The pod's old template may be what cuts it off. The other nodes then report it as unreachable and hold hints for it.
     let is_cut_off = !next.ready && next.answer().is_none();
     for ordinal in 0..workload.replicas {
         let name = desired.pod(ordinal);

@@ -1,9 +1,11 @@
-//! Volumes: deleted only after a proven scale in and only if asked to; made larger, never smaller.
+//! Deletes and expands volumes. A volume is deleted only after scaling in with a proof, and only if the spec says so. It is never
+//! shrunk.
 
 use super::{Action, Desired, Observed, Reason, Workload};
 use dynamo::ring::{MemberState, Ring};
 
-/// Deletes the volume of a member that was let go on proof, whose pod is gone. Also says what is still stopping.
+/// Deletes the volume of a member that was removed with a proof, once its pod is gone. Also reports pods and volumes that are
+/// still terminating.
 pub(super) fn discard(
     desired: &Desired,
     observed: &Observed,
@@ -38,8 +40,8 @@ pub(super) fn discard(
     None
 }
 
-/// Asks for the wanted size where a volume is smaller, or was to become larger and has not: an expansion that cannot succeed is
-/// taken back. Kubernetes accepts that as long as the wanted size is more than what the volume has.
+/// Requests the desired size for a volume that is smaller. Also lowers a larger request that has not been fulfilled, which
+/// cancels an expansion that cannot succeed. Kubernetes allows this as long as the desired size exceeds the volume's actual size.
 pub(super) fn grow(desired: &Desired, observed: &Observed) -> Option<Action> {
     observed
         .volumes

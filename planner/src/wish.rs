@@ -1,4 +1,4 @@
-//! Who should hold the data: the wish that the moves work towards.
+//! Computes the desired ring (the *wish*): the members that should store the data, and towards which partitions move.
 
 use super::{Answer, Desired, Observation, Observed, Pod, Reason, Standby, Workload, claims};
 use annulus_proto::v1::standby;
@@ -7,8 +7,8 @@ use dynamo::ring::{LEVEL_FIRST, LEVEL_NEWEST, Member, MemberState, Ring};
 use std::collections::BTreeSet;
 use uuid::Uuid;
 
-/// What the members that answered say of their moves. Nobody waits for a pod that is no member: it may belong to
-/// another cluster, or be on its way out.
+/// Returns the rebalancing reports of the members that responded. Pods that are not members are ignored: they may belong to
+/// another cluster, or be terminating.
 pub(super) fn reports(observed: &Observed, ring: &Ring) -> Reports {
     observed
         .pods
@@ -19,7 +19,7 @@ pub(super) fn reports(observed: &Observed, ring: &Ring) -> Reports {
         .collect()
 }
 
-/// A member as the wish describes it. A zone that is not known just now is as it was.
+/// Describes a member of the desired ring. If its zone is currently unknown, it keeps its previous zone.
 pub(super) fn wanted(desired: &Desired, pod: &Pod, answer: &Answer, before: Option<&Member>) -> Wanted {
     let zone = pod.zone.clone().or_else(|| before.and_then(|member| member.zone.clone()));
     let zone = zone.filter(|_| desired.zones);
@@ -37,8 +37,8 @@ fn weight(desired: &Desired, zone: Option<&String>) -> u32 {
     zone.and_then(|zone| desired.zone_weights.get(zone)).copied().unwrap_or(1)
 }
 
-/// Incarnations that exist no more: their pods were let go on proof and are gone (and their volumes too, if those
-/// are to be deleted), or the pod of their name runs on another volume, which is certain only when it says so itself.
+/// Returns the incarnations that no longer exist. Either the pod was removed with a proof and is gone (as is its volume, if that
+/// is to be deleted), or the pod of the same name runs on a different volume, which only the pod's own report can establish.
 pub(super) fn gone(desired: &Desired, observed: &Observed, workload: &Workload, ring: &Ring) -> BTreeSet<Uuid> {
     ring.members
         .iter()
@@ -58,21 +58,21 @@ fn let_go(desired: &Desired, observed: &Observed, workload: &Workload, member: &
         && !(desired.delete_on_scale_in && observed.volume(ordinal).is_some())
 }
 
-/// Whether the pod of this member's name runs on another volume.
+/// Whether the pod with this member's name runs on a different volume.
 fn destroyed(observed: &Observed, ring: &Ring, member: &Member) -> bool {
     let pod = observed.pods.iter().find(|pod| pod.name == member.name && !pod.terminating);
     pod.and_then(Pod::answer).is_some_and(|answer| {
         answer.incarnation != member.incarnation
             && answer.cluster.is_none_or(|cluster| cluster == ring.cluster)
             && ring.member_by_incarnation(answer.incarnation).is_none_or(|other| other.name == member.name)
-            // Not there either under another pod's name.
+            // The member's volume is not in any other pod either.
             && observed.answer_of(member.incarnation).is_none()
             && !observed.pods.iter().filter_map(Pod::standby).any(|kept| kept.incarnation == Some(member.incarnation))
     })
 }
 
-/// The wish for this moment. Members that merely do not answer stay; newcomers join together, once all of them have
-/// answered; leaving members that are wanted again are taken back at once. Nobody takes the places of the `awaited`.
+/// Returns the currently desired ring. Members that merely do not respond stay. New nodes join together, once all of them have
+/// responded. Leaving members that are desired again are reinstated immediately. Members in `awaited` are not replaced.
 pub(super) fn wish(
     desired: &Desired,
     observed: &Observed,
@@ -104,18 +104,18 @@ pub(super) fn wish(
     DesiredRing { quorums, gone: gone.clone(), ..of(desired, members, level) }
 }
 
-/// What is wanted of these members, none of which is gone.
+/// Returns the desired ring with these members, and without gone incarnations.
 pub(super) fn of(desired: &Desired, members: Vec<Wanted>, level: u32) -> DesiredRing {
     let Desired { partitions, quorums, copy_bytes_per_second, .. } = *desired;
     DesiredRing { partitions, level, quorums, members, copy_bytes_per_second, gone: BTreeSet::new() }
 }
 
-/// The highest level that both a node and this program can read. Nodes of level 1 do not say.
+/// Returns the highest data level that both a node and this binary can read. Nodes of level 1 do not report a level.
 pub(super) fn readable(answer: &Answer) -> u32 {
     answer.status.level.clamp(LEVEL_FIRST, LEVEL_NEWEST)
 }
 
-/// The level that is asked for, once every member can read it: nobody can go back from there.
+/// Returns the requested data level if every member can read it, or else the current level. Raising the level is irreversible.
 fn raised(desired: &Desired, observed: &Observed, ring: &Ring, waiting: &mut Vec<Reason>) -> u32 {
     let level = desired.level.unwrap_or(ring.level);
     if level <= ring.level {
@@ -131,8 +131,8 @@ fn raised(desired: &Desired, observed: &Observed, ring: &Ring, waiting: &mut Vec
     }
 }
 
-/// The same wish, but nobody leaves who has not begun to, and no item gets more replicas: what can be done while what
-/// is wanted does not fit.
+/// Restricts the desired ring when its data would not fit on the disks: no further member starts to leave, and the replication
+/// factor does not increase.
 pub(super) fn without_shrinking(mut wish: DesiredRing, desired: &Desired, ring: &Ring) -> DesiredRing {
     let staying = ring.members.iter().filter(|member| member.state != MemberState::Leaving);
     for member in staying.filter(|member| !wish.gone.contains(&member.incarnation)) {
@@ -147,13 +147,13 @@ pub(super) fn without_shrinking(mut wish: DesiredRing, desired: &Desired, ring: 
     wish
 }
 
-/// Who sits at an ordinal.
+/// The node at an ordinal of the desired ring.
 enum Seat {
-    /// One that is a member already, or replaces one.
+    /// An existing member, or its replacement.
     Member(Wanted),
-    /// One that shall become a member.
+    /// A node that should become a member.
     Joiner(Wanted),
-    /// Nobody yet.
+    /// No node yet.
     Vacant,
 }
 
@@ -171,7 +171,7 @@ fn seat(
     let pod = observed.pod(ordinal).filter(|pod| !pod.terminating);
     let Some((pod, answer)) = pod.and_then(|pod| Some((pod, pod.answer()?))) else {
         let standby = pod.and_then(|pod| Some((pod, pod.standby()?)));
-        // One that is about to take up the ring is as good as silent, and so is one that is to be replaced.
+        // Report a node that is about to adopt the ring, or to be replaced, as merely not responding.
         let replaced = |kept: &Standby| staying.is_some() && kept.reason == standby::Reason::Damaged;
         let passes = |kept: &Standby| takes_over(ring, kept) || replaced(kept);
         let standby = standby.filter(|(_, standby)| !passes(standby));
@@ -220,12 +220,12 @@ fn silent(observed: &Observed, ordinal: u32, pod: String) -> Reason {
     Reason::NoAnswer { pod, why }
 }
 
-/// Whether a node has yet to be told that its data is this cluster's.
+/// Whether a node is waiting for the ring that makes it adopt its data for this cluster.
 pub(super) fn takes_over(ring: &Ring, standby: &Standby) -> bool {
     standby.reason == standby::Reason::OtherCluster && standby.belongs_to(ring)
 }
 
-/// Why a node serves nobody, as a reason to wait.
+/// Converts the status of a non-serving node into a reason to wait.
 pub(super) fn cannot_serve(pod: &Pod, standby: &Standby) -> Reason {
     let (pod, why) = (pod.name.clone(), standby.why.clone());
     match (standby.reason, standby.cluster) {
@@ -249,8 +249,8 @@ fn as_before(desired: &Desired, member: &Member) -> Wanted {
     }
 }
 
-/// Whether one that is no member may become one: nothing of another cluster, and nothing left of an earlier
-/// membership that could bring back what was deleted meanwhile.
+/// Checks that a non-member may join. It must have no data of another cluster, and no data from an earlier membership, which
+/// could resurrect keys that were deleted since.
 fn admit(desired: &Desired, ring: &Ring, pod: &Pod, answer: &Answer) -> Result<(), Reason> {
     if let Some(cluster) = answer.cluster.filter(|cluster| *cluster != desired.cluster) {
         return Err(Reason::ForeignData { pod: pod.name.clone(), cluster });

@@ -1,4 +1,4 @@
-//! How many pods there are. More at once when more are needed; fewer only on proof.
+//! Decides the number of pods. It is raised immediately when more are needed, and lowered only with a removal proof.
 
 use super::{Action, Desired, Observed, Pod, Proof, Reason, Scaling, Workload, prove};
 use dynamo::moves::NotYet;
@@ -6,7 +6,7 @@ use dynamo::ring::Ring;
 use std::collections::BTreeSet;
 use uuid::Uuid;
 
-/// Pods needed: as many as are wanted, and one for every member that still exists.
+/// Returns the required number of pods: the desired count, or more if needed to give every remaining member a pod.
 pub(super) fn needed(desired: &Desired, ring: Option<&Ring>, dispensable: &BTreeSet<Uuid>) -> u32 {
     let members = ring.into_iter().flat_map(|ring| &ring.members);
     members
@@ -16,14 +16,14 @@ pub(super) fn needed(desired: &Desired, ring: Option<&Ring>, dispensable: &BTree
         .fold(desired.replicas, u32::max)
 }
 
-/// Raises the number of pods to what is needed, and undoes what somebody else did to it.
+/// Raises the number of pods to the required count, which also reverts an external decrease.
 pub(super) fn grow(
     desired: &Desired,
     workload: &Workload,
     ring: Option<&Ring>,
     gone: &BTreeSet<Uuid>,
 ) -> Option<Action> {
-    // Those let go on proof whose pods are still stopping are dispensable too.
+    // Members that were removed with a proof need no pod, even if theirs is still terminating.
     let dispensable: BTreeSet<Uuid> = gone.union(&workload.proven).copied().collect();
     let needed = needed(desired, ring, &dispensable);
     if workload.replicas >= needed {
@@ -32,7 +32,7 @@ pub(super) fn grow(
     let ordinal_of = |incarnation: &Uuid| {
         ring.and_then(|ring| ring.member_by_incarnation(*incarnation)).and_then(|m| desired.ordinal(&m.name))
     };
-    // Whoever gets a pod again has to prove anew before that is let go.
+    // A member that gets a pod again needs a new proof before that pod can be removed.
     let proven = workload.proven.iter().copied();
     let proven = proven.filter(|incarnation| ordinal_of(incarnation).is_some_and(|o| o >= needed)).collect();
     let why = match workload.replicas_written {
@@ -44,10 +44,10 @@ pub(super) fn grow(
     Some(Action::ScaleWorkload { replicas: needed, proven, why })
 }
 
-/// Kubernetes tries ever less often to make a pod that it refuses, so it is asked to as often as this.
+/// Interval at which the operator makes Kubernetes retry a refused pod, because Kubernetes itself backs off exponentially.
 const RETRY_SECONDS: u64 = 10;
 
-/// Says why pods are missing that Kubernetes refuses to make, and has it try again: a quota may have been raised.
+/// Reports why Kubernetes refuses to create the missing pods, and makes it retry, since a quota may have been raised.
 pub(super) fn refused(observed: &Observed, workload: &Workload, waiting: &mut Vec<Reason>) -> Option<Action> {
     let missing = (0..workload.replicas).filter(|ordinal| observed.pod(*ordinal).is_none()).count();
     let why = workload.refused.clone().filter(|_| missing > 0)?;
@@ -56,7 +56,7 @@ pub(super) fn refused(observed: &Observed, workload: &Workload, waiting: &mut Ve
     due.then_some(Action::RetryPods)
 }
 
-/// Lets the highest ordinals go that are not wanted, as far down as there is proof.
+/// Removes surplus pods, from the highest ordinal down to the first one that cannot be proven safe to remove.
 pub(super) fn shrink(
     desired: &Desired,
     observed: &Observed,
@@ -99,7 +99,7 @@ pub(super) fn shrink(
     Some(Action::ScaleWorkload { replicas, proven, why })
 }
 
-/// Whether the pod with this ordinal may go: with the proof of its member, or because it is no member's.
+/// Checks that the pod with this ordinal may be removed. Returns its member's proof, or `None` if it is not a member.
 fn release(
     desired: &Desired,
     observed: &Observed,
@@ -120,7 +120,7 @@ fn release(
     if proof.is_none()
         && let Some(answer) = answer
     {
-        // No member has this name, but the volume may be a member's, and even a former member may owe hints.
+        // No member has this name, but the volume may belong to a member, and even a former member may have undelivered hints.
         if let Some(member) = ring.member_by_incarnation(answer.incarnation) {
             let namespace = desired.namespace.clone();
             return Err(Reason::VolumesSwapped { namespace, pod: name, member: member.name.clone() });
@@ -133,7 +133,7 @@ fn release(
     Ok(proof)
 }
 
-/// Members that exist and have not said that they know the published ring.
+/// Returns a reason for each remaining member that has not reported the published ring's epoch.
 fn uninformed(observed: &Observed, workload: &Workload, ring: &Ring, gone: &BTreeSet<Uuid>) -> Vec<Reason> {
     let informed = |incarnation| observed.answer_of(incarnation).is_some_and(|a| a.status.epoch >= ring.epoch);
     ring.members

@@ -1,11 +1,11 @@
-//! What a person is told of each reason: what waits, and what to do.
+//! The user-facing message for each reason: what is waiting, and what to do about it.
 
 use super::{GIVE_UP, Reason, TRUST_RINGS};
 use crate::{LastBackup, Loss};
 use std::fmt;
 use uuid::Uuid;
 
-/// The command that frees `PersistentVolumes` for the next claims of the same names.
+/// Returns the command that lets released `PersistentVolumes` bind to new claims of the same names.
 #[must_use]
 pub fn put_back(volumes: &[String]) -> String {
     let free = r#"{"spec":{"claimRef":{"uid":null,"resourceVersion":null}}}"#;
@@ -74,7 +74,7 @@ impl fmt::Display for Reason {
 }
 
 impl Reason {
-    /// The text of reasons that are about volumes and what is on them.
+    /// Formats the reasons that concern volumes and their contents.
     fn about_volumes(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::ForeignData { pod, cluster } => write!(
@@ -141,7 +141,7 @@ impl Reason {
         }
     }
 
-    /// The text of reasons that are about data which may be lost, or is.
+    /// Formats the reasons that concern actual or possible data loss.
     fn about_losses(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::VolumesMissing { members, incarnations, partitions } => {
@@ -203,7 +203,7 @@ impl Reason {
         }
     }
 
-    /// The text of reasons why clients wait.
+    /// Formats the reasons that concern restores and standby clusters.
     fn about_restores(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::RestoreFailed { from, why, job, clients_wait, has_followed } => {
@@ -216,7 +216,7 @@ impl Reason {
                     f,
                     "{from} was not restored: {why}. {waits} spec.restore, or its Secret and then delete job/{job}"
                 )?;
-                // What it holds may be parts of two backups.
+                // A former standby may contain parts of two backups, so removing `spec.restore` is not suggested.
                 if *has_followed { Ok(()) } else { write!(f, ", or remove spec.restore{end}") }
             }
             Self::Restoring { from, progress } => write!(f, "clients wait until {from} is restored: {progress}"),
@@ -232,12 +232,12 @@ impl Reason {
     }
 }
 
-/// The flag with which a command is about a namespace, whatever the one of the person is.
+/// Returns the `--namespace` flag, so that a suggested command works regardless of the user's current namespace.
 fn within(namespace: &str) -> String {
     if namespace.is_empty() { String::new() } else { format!(" --namespace {namespace}") }
 }
 
-/// How a person decides to go on without some data.
+/// Appends the instructions for abandoning the data of these incarnations.
 fn give_up(f: &mut fmt::Formatter<'_>, incarnations: &[Uuid]) -> fmt::Result {
     if incarnations.is_empty() {
         return Ok(());
