@@ -1,4 +1,4 @@
-//! What one holder alone has been given gets to the others without a client that reads it, and without a hint: by anti-entropy.
+//! Checks that anti-entropy spreads an object that only one replica has, without read repair or hints.
 
 use crate::check;
 use crate::host::{PEER_PORT, name};
@@ -16,12 +16,13 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 const KEY: &[u8] = b"alone";
-/// By then all holders have found each other equal.
+/// Time for anti-entropy to find all replicas equal before the check starts.
 const REST: Duration = Duration::from_secs(5);
-/// Holders that were equal compare themselves after a minute anyway. That must not be what brings it.
+/// Shorter than the minute after which equal replicas are compared again anyway, so that the periodic comparison cannot satisfy
+/// the check.
 const SPREADS_WITHIN: Duration = Duration::from_secs(30);
 
-/// Gives a holder an object, and looks whether the others get it.
+/// Stores an object on one replica, and checks that the other replicas receive it.
 pub async fn spreads(shared: &Arc<Shared>) {
     tokio::time::sleep(REST).await;
     let holders = || check::copies_of_holders(shared, KEY);
@@ -39,7 +40,7 @@ pub async fn spreads(shared: &Arc<Shared>) {
     }
 }
 
-/// Has a node merge an object, as another node would.
+/// Sends a node an object to merge, as a peer would.
 async fn give(shared: &Arc<Shared>, slot: usize) -> std::io::Result<()> {
     let Some(view) = shared.view() else { return Ok(()) };
     let stranger = shared.random();

@@ -1,4 +1,4 @@
-//! The checkers: what each answer to a client, and the end of a run, must satisfy.
+//! The checkers: invariants for each reply to a client, and for the end of a run.
 
 use crate::answered;
 use crate::changes;
@@ -17,13 +17,14 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use uuid::Uuid;
 
-/// How far ahead of a node's wall clock its timestamps may be: the bound on drift, and a little for what is counted.
+/// How far a node's timestamps may be ahead of its wall clock: the maximum drift, plus a margin for the logical counter.
 const CLOCK_SLACK_MS: u64 = Clock::DRIFT_MAX_MS + 1000;
 
-/// How long after a read that misses it a deletion's mark may be removed from the disk: reads show what is about to be.
+/// How long after a read has missed a tombstone it may be removed from the disk. Reads already see removals that are not
+/// committed yet.
 const COLLECTED_WITHIN: Duration = Duration::from_millis(500);
 
-/// Looks at an answer at the moment it is given.
+/// Checks a reply at the moment at which the client receives it.
 pub fn answered(shared: &Shared, op: &Op) {
     match &op.outcome {
         Outcome::Written => durable_when_acknowledged(shared, op),
@@ -35,7 +36,7 @@ pub fn answered(shared: &Shared, op: &Op) {
     }
 }
 
-/// An acknowledged write is on w disks, synced, at the moment of the acknowledgement.
+/// Checks that a write is synced to w disks when it is acknowledged.
 fn durable_when_acknowledged(shared: &Shared, op: &Op) {
     let w = usize::from(shared.scenario.quorums.w);
     let lost = shared.disks_lost.load(Ordering::Relaxed).saturating_sub(op.disks_lost) as usize;
@@ -55,7 +56,7 @@ fn durable_when_acknowledged(shared: &Shared, op: &Op) {
     shared.find("durable-when-acknowledged", what);
 }
 
-/// An acknowledged write stays on as many disks as it was acknowledged for, save for disks that were destroyed since.
+/// Checks that each acknowledged write is still on w disks, minus those destroyed since.
 pub fn still_durable(shared: &Shared) {
     let w = usize::from(shared.scenario.quorums.w);
     let destroyed = shared.disks_lost.load(Ordering::Relaxed);
@@ -72,8 +73,8 @@ pub fn still_durable(shared: &Shared) {
     }
 }
 
-/// Every read quorum of a list that serves reads has each acknowledged strict write on a disk. A retiring list still serves the
-/// coordinators that have an older ring.
+/// Checks that every read quorum of a serving preference list has each acknowledged strict write on a disk. This includes
+/// retiring lists, which still serve coordinators with an older ring.
 pub fn lists_hold_writes(shared: &Shared) {
     let Some(view) = shared.view().filter(|_| shared.disks_lost.load(Ordering::Relaxed) == 0) else { return };
     for (key, writes) in acknowledged_puts(shared) {
@@ -104,8 +105,8 @@ fn acknowledged_puts(shared: &Shared) -> BTreeMap<Bytes, Vec<Op>> {
     by_key
 }
 
-/// No node's timestamps have run away because another node's clock has: all are near its own wall clock, or one that
-/// was.
+/// Checks that another node's wrong clock has not advanced this node's timestamps. They must be close to the highest time that
+/// its own wall clock has shown.
 pub fn timestamp_given(shared: &Shared, slot: usize, timestamp: u64) {
     let given = Hlc(timestamp).millis();
     let highest = shared.wall_ms(slot).max(shared.highest_wall_ms(slot));
@@ -116,8 +117,8 @@ pub fn timestamp_given(shared: &Shared, slot: usize, timestamp: u64) {
     }
 }
 
-/// The ring that a node says it serves by is on its disk: the moves go on because of what nodes say, and a node that
-/// came back with an older ring would serve by lists that are no more.
+/// Checks that the ring that a node reports is on its disk. Rebalancing advances on these reports, so a node that restarted with
+/// an older ring would use obsolete preference lists.
 pub fn ring_is_durable(shared: &Shared, slot: usize, incarnation: Uuid, epoch: u64) {
     let Some(disk) = shared.disk_of(slot, incarnation).filter(|_| epoch > 0) else { return };
     let stored = disk.synced(Space::Meta, RING_KEY).and_then(|json| from_json(&json).ok());
@@ -128,7 +129,8 @@ pub fn ring_is_durable(shared: &Shared, slot: usize, incarnation: Uuid, epoch: u
     }
 }
 
-/// On how many of the disks a write is, given the contexts of their objects and hints of its key. `None`: that cannot be told.
+/// Counts the disks that have a write, given the contexts of each disk's object and hints for the key. Returns `None` if that
+/// cannot be determined.
 fn copies_of(shared: &Shared, op: &Op, disks: &[Vec<Context>]) -> Option<usize> {
     let count = |has: &dyn Fn(&Context) -> bool| disks.iter().filter(|contexts| contexts.iter().any(has)).count();
     if !op.is_put() {
@@ -147,7 +149,7 @@ fn copies_of(shared: &Shared, op: &Op, disks: &[Vec<Context>]) -> Option<usize> 
     Some(count(&|seen| dots.iter().any(|dot| seen.covers(*dot))))
 }
 
-/// Whether one of these writes is concurrent with `op`. It may have replaced `op` before any disk had stored that.
+/// Whether any write in `all` is concurrent with `op`. Such a write may have replaced `op` before any disk stored it.
 fn has_concurrent_write<'a>(op: &Op, mut all: impl Iterator<Item = &'a Op>) -> bool {
     all.any(|other| {
         let begun_in_time = op.ended.is_none_or(|ended| other.began <= ended);
@@ -156,7 +158,7 @@ fn has_concurrent_write<'a>(op: &Op, mut all: impl Iterator<Item = &'a Op>) -> b
     })
 }
 
-/// A value that was read was written, to this key, by a write that had begun.
+/// Checks that each value read comes from a write to this key that had already started.
 fn nothing_invented(shared: &Shared, op: &Op, values: &[Option<crate::history::OpId>]) {
     let history = shared.history.lock();
     for value in values {
@@ -168,8 +170,8 @@ fn nothing_invented(shared: &Shared, op: &Op, values: &[Option<crate::history::O
     }
 }
 
-/// r + w > n: a strict read sees every strict write that was acknowledged before it began, or what replaced it. While one
-/// node at most is faulty, so does every read, of every write.
+/// Checks that a strict read sees every strict write acknowledged before it started, or a write that replaced it (r + w > n).
+/// With at most one faulty node, this applies to all reads and writes.
 fn strict_read_sees_strict_writes(shared: &Shared, op: &Op) {
     let Outcome::Read { values, context: Some(seen) } = &op.outcome else { return };
     let counts = |op: &Op| op.strict || shared.scenario.reads_are_fresh();
@@ -205,7 +207,7 @@ fn strict_read_sees_strict_writes(shared: &Shared, op: &Op) {
     }
 }
 
-/// The objects that the holders of each key have, by key, in the order of the preference list.
+/// Returns, for each key, the objects on its replicas in the order of the preference list.
 #[must_use]
 pub fn objects_of_holders(shared: &Shared) -> BTreeMap<Bytes, Vec<(usize, Option<Bytes>)>> {
     let mut keys: BTreeSet<Bytes> = shared.history.lock().iter().map(|op| op.key.clone()).collect();
@@ -213,7 +215,7 @@ pub fn objects_of_holders(shared: &Shared) -> BTreeMap<Bytes, Vec<(usize, Option
     keys.into_iter().map(|key| (key.clone(), copies_of_holders(shared, &key))).collect()
 }
 
-/// What each holder of a key has of it on its disk, in the order of the preference list, with its slot.
+/// Returns the node slot and the durable copy of the key for each replica, in the order of the preference list.
 #[must_use]
 pub fn copies_of_holders(shared: &Shared, key: &[u8]) -> Vec<(usize, Option<Bytes>)> {
     let Some(view) = shared.view() else { return Vec::new() };
@@ -241,7 +243,8 @@ fn copies_in_list(
     objects.collect()
 }
 
-/// At the end: all holders of a key have the same object, and it holds exactly the writes that nothing has replaced.
+/// Checks at the end of a run that all replicas of a key have the same object, and that it contains exactly the writes that were
+/// not replaced.
 pub fn at_the_end(shared: &Shared) {
     changes::at_the_end(shared);
     answered::at_the_end(shared);
@@ -262,7 +265,7 @@ pub fn at_the_end(shared: &Shared) {
     }
     let history = shared.history.lock().clone();
     for (key, objects) in objects_of_holders(shared) {
-        // What is being collected is gone at some and not yet at others.
+        // Ignore metadata that is being garbage-collected: only some replicas may have removed it so far.
         let left = |object: Bytes| {
             let Ok(decoded) = Object::decode(object.clone()) else { return Some(object) };
             let oracle = shared.oracle.lock();

@@ -1,4 +1,4 @@
-//! Clients: what they ask for is drawn from the seed, what they are told goes into the history.
+//! Clients that draw their requests from the seed, and record the replies in the history.
 
 use crate::check;
 use crate::history::{Kind, Op, OpId, Outcome};
@@ -32,11 +32,11 @@ pub struct Client {
     rng: StdRng,
     grpc: BTreeMap<usize, KeyValueClient<Channel>>,
     resp: Connections,
-    /// What it has read of each key last, to put with.
+    /// The context of the last read of each key, for the next put.
     known: BTreeMap<Bytes, Context>,
 }
 
-/// What to ask for.
+/// A request to send.
 struct Ask {
     slot: usize,
     kind: Kind,
@@ -47,7 +47,7 @@ struct Ask {
 }
 
 impl Client {
-    /// The client with this number.
+    /// Creates the client with this number.
     #[must_use]
     pub fn new(shared: &Arc<Shared>, number: u64) -> Self {
         Self {
@@ -60,7 +60,7 @@ impl Client {
         }
     }
 
-    /// Works until the chaos is over.
+    /// Sends requests until the chaos phase ends.
     pub async fn work(mut self) {
         while self.shared.phase() == Phase::Chaos {
             let ask = self.choose();
@@ -70,7 +70,7 @@ impl Client {
         }
     }
 
-    /// Reads a key from as many replicas as it has, again and again until it works or patience ends.
+    /// Reads a key from all its replicas, with a limited number of retries.
     pub async fn read_fully(&mut self, key: &Bytes, slots: &[usize]) -> Option<OpId> {
         for _ in 0..20 {
             let slot = *pick(&mut self.rng, slots);
@@ -96,7 +96,7 @@ impl Client {
         outcome
     }
 
-    /// Writes a new key by way of one node; returns the slot that coordinated the write and the timestamp given to it.
+    /// Writes a new key through one node. Returns the slot that coordinated the write, and the write's timestamp.
     pub async fn write_once(&mut self, key: &Bytes, slot: usize) -> Option<(usize, u64)> {
         let mut client = self.grpc_client(slot).await?;
         let request =
@@ -119,7 +119,7 @@ impl Client {
         let known = self.known.get(&key).cloned();
         let (kind, given) = match self.rng.random_range(0..100) {
             0..35 => (Kind::Get, None),
-            // A put without a context stands beside what is there; not so often that siblings pile up.
+            // A put without a context adds a sibling. Such puts are rare, so that siblings do not pile up.
             35..43 => (Kind::Put, Some(Context::default())),
             43..70 => (Kind::Put, Some(known.unwrap_or_default())),
             70..85 => (Kind::Overwrite, None),
@@ -127,7 +127,7 @@ impl Client {
             _ => (Kind::Delete, None),
         };
         if kind == Kind::Get && self.shared.scenario.knows_ring && number.is_multiple_of(2) {
-            // It reads alone, while others write.
+            // The first replica can serve the read locally, while other nodes coordinate writes.
             slot = self.shared.first_holder(&key).unwrap_or(slot);
         }
         let over_resp = given.is_none() && self.rng.random_bool(0.3);

@@ -1,8 +1,8 @@
-//! A disk under a storage engine, that forgets what was not synced when the power goes.
+//! A simulated disk and storage engine that loses unsynced data on power loss.
 //!
-//! Commits are appended to a log segment and then synced, as a journal on a file system is. A segment that is full is
-//! followed by a new file, whose name is safe only once its directory is synced too. A process that crashes leaves all
-//! it has written; a power loss takes what was not synced, save for some of its beginning.
+//! Commits are appended to a log segment and then synced, like a journal on a file system. When a segment is full, a new file is
+//! created, which is durable only after its directory is synced too. A process crash preserves all written data. A power loss
+//! discards the unsynced commits, except for a prefix of them.
 
 use annulus_node::storage::{Change, DiskSpace, Engine, EngineError, Page, ScanRange, Space, Spaces};
 use bytes::Bytes;
@@ -14,7 +14,7 @@ use std::time::Duration;
 /// Commits in one segment of the log.
 const SEGMENT_COMMITS: usize = 64;
 
-/// Hears of every commit that was written.
+/// A callback for every commit that is written.
 pub type OnCommit = Arc<dyn Fn(&[Change]) + Send + Sync>;
 
 /// A disk with an engine's data.
@@ -22,33 +22,33 @@ pub struct Disk {
     state: Mutex<State>,
     on_commit: OnCommit,
     read_time_max: Duration,
-    /// Determines the time of the next read.
+    /// Counts reads, and thereby determines the duration of the next one.
     reads: AtomicU64,
 }
 
 struct State {
-    /// What the engine reads.
+    /// The data that the engine reads.
     written: Spaces,
-    /// What a power loss leaves.
+    /// The data that survives a power loss.
     synced: Spaces,
     /// Commits that were written and not synced, oldest first.
     unsynced: Vec<Vec<Change>>,
     segment_commits: usize,
-    /// The segment's file has a name that survives.
+    /// Whether the directory entry of the current segment is durable.
     segment_named: bool,
     space: DiskSpace,
     failures_left: u32,
-    /// Whether commits that fail have been written all the same.
+    /// Whether failing commits are written despite the error.
     failures_write: bool,
     habits: Habits,
 }
 
-/// What the software above the disk does, or forgets to do. All true in a correct engine.
+/// Which syncs the engine performs. A correct engine performs all of them.
 #[derive(Clone, Copy, Debug)]
 pub struct Habits {
-    /// A commit is synced before it returns.
+    /// Whether a commit is synced before it returns.
     pub syncs: bool,
-    /// The directory is synced after a file was made in it.
+    /// Whether the directory is synced after a file is created in it.
     pub syncs_directory: bool,
 }
 
@@ -59,7 +59,7 @@ impl Default for Habits {
 }
 
 impl Disk {
-    /// An empty disk, on which a read that misses the node's caches takes up to `read_time_max`.
+    /// Creates an empty disk, on which a read that misses the node's caches takes up to `read_time_max`.
     #[must_use]
     pub fn new(habits: Habits, read_time_max: Duration, on_commit: OnCommit) -> Arc<Self> {
         let space = DiskSpace { bytes_free: 1 << 40, bytes_total: 1 << 40 };
@@ -77,7 +77,7 @@ impl Disk {
         Arc::new(Self { state: Mutex::new(state), on_commit, read_time_max, reads: AtomicU64::new(0) })
     }
 
-    /// The power goes: of what was not synced the first `kept` commits stay, or all if there are fewer.
+    /// Simulates a power loss, which at most the first `kept` unsynced commits survive.
     pub fn lose_power(&self, kept: usize) {
         let mut state = self.state.lock();
         let kept = if state.segment_named { kept.min(state.unsynced.len()) } else { 0 };
@@ -90,25 +90,25 @@ impl Disk {
         state.segment_commits = 0;
     }
 
-    /// Fails as many of the next commits; those may have been written or not.
+    /// Makes the next `commits` commits fail. `written` decides whether they are written despite the error.
     pub fn fail_commits(&self, commits: u32, written: bool) {
         let mut state = self.state.lock();
         state.failures_left = commits;
         state.failures_write = written;
     }
 
-    /// How much room the disk says it has.
+    /// Sets the free space that the disk reports.
     pub fn set_free(&self, bytes_free: u64) {
         self.state.lock().space.bytes_free = bytes_free;
     }
 
-    /// What would be there after a power loss.
+    /// Returns the value that would survive a power loss.
     #[must_use]
     pub fn synced(&self, space: Space, key: &[u8]) -> Option<Bytes> {
         self.state.lock().synced.of(space).get(key).cloned()
     }
 
-    /// What would be there after a power loss under all keys that are `key` behind a prefix of some bytes.
+    /// Returns the synced values of all keys that consist of any `prefix_bytes` bytes followed by `key`.
     #[must_use]
     pub fn synced_under(&self, space: Space, prefix_bytes: usize, key: &[u8]) -> Vec<Bytes> {
         let state = self.state.lock();
@@ -116,7 +116,7 @@ impl Disk {
         all.filter(|(stored, _)| stored.get(prefix_bytes..) == Some(key)).map(|(_, value)| value.clone()).collect()
     }
 
-    /// The number of keys of a keyspace that would be there after a power loss.
+    /// Returns the number of keys in a keyspace that would survive a power loss.
     #[must_use]
     pub fn synced_len(&self, space: Space) -> usize {
         self.state.lock().synced.of(space).len()
@@ -142,7 +142,7 @@ impl State {
 
 impl Engine for Disk {
     fn simulated_read_time(&self) -> Option<Duration> {
-        // A quarter take no time, so that requests which prefetch and requests which do not overtake each other.
+        // A quarter of the reads take no time, so that requests with and without prefetching overtake each other.
         let thirds = self.reads.fetch_add(1, Ordering::Relaxed).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 62;
         Some(self.read_time_max * thirds as u32 / 3)
     }
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn a_power_loss_takes_what_was_not_synced_and_no_more() {
+    fn power_loss_discards_only_unsynced_commits() {
         assert_eq!(keys_after_power_loss(Habits::default(), 100, 0), 100);
         assert_eq!(keys_after_power_loss(Habits { syncs: false, ..Habits::default() }, 10, 3), 3);
         assert_eq!(keys_after_power_loss(Habits { syncs_directory: false, ..Habits::default() }, 100, 50), 64);

@@ -1,20 +1,20 @@
-//! The bugs that can be put in, and the promise that each breaks.
+//! The deliberate bugs that can be enabled, and the guarantee that each violates.
 
 use crate::stories::Story;
 
-/// A bug that can be put in.
+/// A deliberate bug.
 #[derive(Clone, Copy, Debug)]
 pub struct Bug {
     /// Its name in the code.
     pub name: &'static str,
-    /// What it breaks.
+    /// The guarantee that it violates.
     pub promise: &'static str,
     /// The story that finds it, if random faults are unlikely to.
     pub story: Option<Story>,
 }
 
 impl Bug {
-    /// The seeds whose runs have checkers for its promise, ascending.
+    /// Returns the seeds whose runs check the violated guarantee, in ascending order.
     pub fn seeds(self) -> impl Iterator<Item = u64> {
         let (modulus, remainders): (u64, &[u64]) = match self.promise {
             _ if self.story.is_some() => (1, &[0]),
@@ -55,7 +55,7 @@ const ALONE: &str = "a node that reads alone misses no answered write";
 const WEIGHS: &str = "what a key weighs beside its value has a bound";
 const CLOCKS: &str = "one wrong clock does not take others along";
 
-/// All of them.
+/// All deliberate bugs.
 pub const BUGS: &[Bug] = &[
     bug("ack-before-sync", DURABLE),
     bug("disk-without-sync", DURABLE),

@@ -1,4 +1,4 @@
-//! Many runs, each a process, some at once.
+//! Runs many seeds in parallel, each in its own process.
 
 use annulus_sim::fault_injection::{BUGS, Bug};
 use anyhow::Context;
@@ -8,7 +8,7 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Runs seeds from `first` on: as many as asked for, or until time is up. Fails if any run finds something.
+/// Runs seeds from `first` on, until `seeds` have run or `seconds` have passed. Fails if any run finds a violation.
 pub fn run(first: u64, seeds: Option<u64>, seconds: Option<u64>, jobs: usize) -> anyhow::Result<()> {
     let began = uptime()?;
     let next = AtomicU64::new(first);
@@ -57,7 +57,7 @@ pub fn run(first: u64, seeds: Option<u64>, seconds: Option<u64>, jobs: usize) ->
     Ok(())
 }
 
-/// Puts in one bug after the other and runs seeds until it is found. Fails if one is not found within `seeds`.
+/// Enables each deliberate bug in turn, and runs seeds until it is detected. Fails if a bug is not detected within `seeds` runs.
 pub fn planted(seeds: usize, only: &str, jobs: usize) -> anyhow::Result<()> {
     anyhow::ensure!(
         cfg!(feature = "planted"),
@@ -92,17 +92,17 @@ pub fn planted(seeds: usize, only: &str, jobs: usize) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// What one process said.
+/// The output of one run.
 struct Run {
-    /// Figures by name.
+    /// Statistics by name.
     figures: BTreeMap<String, String>,
-    /// (checker, what it found).
+    /// Each violation: the checker and a description.
     findings: Vec<(String, String)>,
 }
 
 /// Runs one seed in a process of its own.
 fn run_one(seed: u64, bug: Option<&Bug>) -> anyhow::Result<Run> {
-    // Not by its path: a build beside it may just be replacing the file there.
+    // Avoid the binary's path, because a concurrent build may be replacing that file.
     let mut command = Command::new("/proc/self/exe");
     command.args(["one", "--seed", &seed.to_string()]);
     if let Some(bug) = bug {
@@ -163,7 +163,7 @@ fn lock(totals: &Mutex<Totals>) -> MutexGuard<'_, Totals> {
     totals.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Seconds since the machine was started. The clocks that the standard library reads are simulated in this program.
+/// Returns the seconds since boot. The standard library's clocks are simulated in this binary, so they cannot measure real time.
 fn uptime() -> anyhow::Result<f64> {
     let text = std::fs::read_to_string("/proc/uptime").context("reading /proc/uptime")?;
     let seconds = text.split_whitespace().next().context("/proc/uptime is empty")?;

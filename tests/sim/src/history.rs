@@ -1,40 +1,40 @@
-//! What clients asked for and what they were told.
+//! The history of client operations and their outcomes.
 
 use bytes::Bytes;
 use dynamo::object::Context;
 use std::time::Duration;
 
-/// Number of an operation, in the order in which they began.
+/// Sequence number of an operation, in the order in which operations start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct OpId(pub u32);
 
-/// What an operation does.
+/// The kind of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// Reads all siblings.
     Get,
-    /// Writes in the place of what its context covers.
+    /// Replaces the siblings that its context covers.
     Put,
-    /// Writes in the place of all that the coordinating replica knows.
+    /// Replaces all siblings that the coordinating replica knows.
     Overwrite,
-    /// Deletes what its context covers, or all that the coordinating replica knows when it has none.
+    /// Deletes the siblings that its context covers or, without a context, all that the coordinating replica knows.
     Delete,
 }
 
-/// What a client was told.
+/// The outcome of an operation, as its client sees it.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Outcome {
-    /// Nothing yet, or nothing ever: a write may have been stored or not.
+    /// No reply, so far or at all. A write may or may not have been stored.
     Unknown,
-    /// An error: a write may have been stored or not.
+    /// An error. A write may or may not have been stored.
     Failed(String),
-    /// A write is done.
+    /// A write was acknowledged.
     Written,
-    /// What a read has found.
+    /// The result of a read.
     Read {
-        /// Values, by the writes that they come from.
+        /// The values, each identified by the write that it comes from.
         values: Vec<Option<OpId>>,
-        /// What they stand for; RESP does not tell.
+        /// The causal context of the values. RESP does not return one.
         context: Option<Context>,
     },
 }
@@ -44,32 +44,32 @@ pub enum Outcome {
 pub struct Op {
     /// Its number.
     pub id: OpId,
-    /// What it does.
+    /// Its kind.
     pub kind: Kind,
-    /// To which key.
+    /// The key.
     pub key: Bytes,
-    /// Context given with a write.
+    /// The context sent with a write.
     pub given: Option<Context>,
-    /// No fallback may stand in for a replica.
+    /// Whether fallbacks are excluded from the quorum.
     pub strict: bool,
-    /// When it began.
+    /// When it started.
     pub began: Duration,
-    /// When it was answered.
+    /// When it completed.
     pub ended: Option<Duration>,
-    /// The answer.
+    /// Its outcome.
     pub outcome: Outcome,
-    /// Disks destroyed when it began.
+    /// Number of disks destroyed before it started.
     pub disks_lost: u32,
 }
 
 impl Op {
-    /// Whether it is a write that the client was told is done.
+    /// Whether it is an acknowledged write.
     #[must_use]
     pub fn acknowledged(&self) -> bool {
         self.outcome == Outcome::Written
     }
 
-    /// Whether it left a value under its own number.
+    /// Whether it writes a value, which contains the operation's number.
     #[must_use]
     pub fn is_put(&self) -> bool {
         matches!(self.kind, Kind::Put | Kind::Overwrite)

@@ -1,5 +1,5 @@
-//! What all disks hold of each key, kept apart from the disks, so that whatever is dropped can be looked for elsewhere at
-//! that very moment; and what each disk has ever had, for whoever says to have brought it there.
+//! Tracks the copies of each key on all disks, so that when a disk drops data, the checker can immediately verify that another
+//! disk has it. Also tracks what each disk has ever stored, to verify that hints were delivered.
 
 use crate::answered::is_flushed;
 use crate::oracle::{Collected, is_collected};
@@ -11,38 +11,38 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use uuid::Uuid;
 
-/// Where something of a key is: a disk, and for hints the hint's key.
+/// The location of a copy: a disk and, for a hint, the hint's key.
 type Place = (u64, Option<Bytes>);
 
-/// What is held.
+/// The copies of all keys on all disks.
 #[derive(Default)]
 pub struct Holdings {
     by_key: BTreeMap<Bytes, BTreeMap<Place, Held>>,
-    /// A disk was destroyed: what it alone had been handed is gone, and nobody else's fault.
+    /// Whether a disk was destroyed. Data that only this disk had is then lost through no fault of the nodes.
     pub anything_destroyed: bool,
-    /// What was dropped and is nowhere else.
+    /// Violations: data that was dropped although no other disk has it.
     pub dropped: Vec<String>,
-    /// All rings there were.
+    /// All rings of the run.
     pub rings: Vec<RingView>,
-    /// Hints that were removed before those had them whom they were for.
+    /// Violations: hints that were removed before their targets had the data.
     pub undelivered: Vec<String>,
-    /// The last event of each actor that a disk has ever seen of a key.
+    /// For each disk and key, the highest counter ever stored for each actor.
     ever: BTreeMap<(u64, Bytes), BTreeMap<Actor, u64>>,
 }
 
-/// Whether a key was written and nothing is left of it, whatever the time.
+/// Whether a key was written and then fully deleted, as opposed to expiring at some time.
 pub fn is_deleted(object: &Object) -> bool {
     !object.is_empty() && object.dead_from_ms() == Some(0)
 }
 
 struct Held {
     seen: Context,
-    /// Whether it has to stay somewhere: not what was deleted, nor what is in a database that clients flush.
+    /// Whether the data must be retained on some disk. False for tombstones, and for keys in the database that clients flush.
     live: bool,
 }
 
 impl Holdings {
-    /// A disk has this object of a key from now on.
+    /// Records that a disk has stored this object for a key.
     pub fn object(&mut self, disk: u64, key: &Bytes, object: &Object) {
         let ever = self.ever.entry((disk, key.clone())).or_default();
         for (actor, counter) in object.context().iter() {
@@ -52,7 +52,7 @@ impl Holdings {
         self.put((disk, None), key, object);
     }
 
-    /// A disk has this hint from now on.
+    /// Records that a disk has stored this hint.
     pub fn hint(&mut self, disk: u64, hint_key: &Bytes, key: &Bytes, object: &Object) {
         self.put((disk, Some(hint_key.clone())), key, object);
     }
@@ -62,8 +62,8 @@ impl Holdings {
         self.by_key.entry(key.clone()).or_default().insert(place, held);
     }
 
-    /// A hint is no longer on a disk. Unless it is for a deletion's mark, its target has had it, or all holders of the
-    /// key had by some ring.
+    /// Records that a disk has removed a hint. Unless the hint is for a tombstone, its data must have reached its target, or all
+    /// replicas of the key in some ring.
     pub fn hint_removed(&mut self, disk: u64, hint_key: &Bytes, key: &Bytes) {
         let Some(places) = self.by_key.get_mut(key) else { return };
         let Some(gone) = places.remove(&(disk, Some(hint_key.clone()))) else { return };
@@ -88,7 +88,7 @@ impl Holdings {
         }
     }
 
-    /// A disk drops its object of a key. Unless that is a deletion's mark, all it has seen must be elsewhere.
+    /// Records that a disk has dropped its object for a key. Unless it is a tombstone, all its events must be on other disks.
     pub fn object_removed(&mut self, disk: u64, key: &Bytes, collected: &Collected) {
         let Some(places) = self.by_key.get_mut(key) else { return };
         let Some(gone) = places.remove(&(disk, None)) else { return };
@@ -106,7 +106,8 @@ impl Holdings {
         }
     }
 
-    /// A disk goes because its node has said that it may: all that it has seen must be elsewhere, as if it was dropped.
+    /// Records that a disk was removed because its node reported that this was safe. As for dropped objects, all its events must
+    /// be on other disks.
     pub fn given_up(&mut self, disk: u64, collected: &Collected) {
         let keys: Vec<Bytes> = self.by_key.keys().cloned().collect();
         for key in keys {
@@ -115,7 +116,7 @@ impl Holdings {
         self.forget(disk);
     }
 
-    /// A disk is no more.
+    /// Forgets all copies on a disk.
     pub fn forget(&mut self, disk: u64) {
         for places in self.by_key.values_mut() {
             places.retain(|(at, _), _| *at != disk);

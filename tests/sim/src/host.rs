@@ -1,4 +1,4 @@
-//! A node of the simulated cluster: the real one, over simulated sockets and a simulated disk.
+//! A node of the simulated cluster: the production code on simulated sockets and a simulated disk.
 
 use crate::scenario::Scenario;
 use crate::shared::Shared;
@@ -16,7 +16,8 @@ pub const RESP_PORT: u16 = 6379;
 pub const GRPC_PORT: u16 = 7379;
 /// Port for the other nodes and the operator.
 pub const PEER_PORT: u16 = 7400;
-/// Most notes that an object keeps without a look at them. A run is too short for many.
+/// Number of version vector entries above which an object's entries are garbage-collected. It is low, because a run is too short
+/// to accumulate many.
 pub const NOTES_MAX: usize = 2;
 
 /// Host name of a slot.
@@ -25,8 +26,8 @@ pub fn name(slot: usize) -> String {
     format!("n-{slot}")
 }
 
-/// Runs the node of a slot until it is told to end, or its host crashes.
-/// A node whose storage has failed exits too, and is started again.
+/// Runs the node of a slot until it is shut down or its host crashes. A node also exits if its storage fails, and is then
+/// restarted.
 pub async fn run(shared: Arc<Shared>, slot: usize) {
     let volume = shared.volume_at_start(slot);
     let shutdown = CancellationToken::new();
@@ -48,7 +49,7 @@ pub async fn run(shared: Arc<Shared>, slot: usize) {
     let actor_ids = match ActorIds::open(engine.clone(), random) {
         Ok(actor_ids) => actor_ids,
         Err(error) => {
-            // As the real process does: it ends, and is started again.
+            // Like the real process, exit and get restarted.
             shared.trace.say(|| format!("{} cannot start: {error}", name(slot)));
             return;
         }
@@ -63,7 +64,7 @@ pub async fn run(shared: Arc<Shared>, slot: usize) {
         resp: wire::incoming(&shared, slot, RESP_PORT),
         grpc: wire::incoming(&shared, slot, GRPC_PORT),
         peer: wire::incoming(&shared, slot, PEER_PORT),
-        // The pages for people and Prometheus are tested elsewhere.
+        // The web UI and the metrics endpoint are tested elsewhere.
         http: Box::pin(futures::stream::pending()),
     };
     let connector = wire::connector(&shared, slot);

@@ -1,8 +1,8 @@
 //! Deterministic simulation of whole Annulus rings.
 //!
-//! A seed decides everything: the cluster, the clients' requests, the network's delays and losses, crashes, power
-//! losses, clocks, ring changes. The nodes are the real ones, over simulated sockets and disks, in one thread. A run
-//! with the same seed is the same run, bit for bit. See `README.md` beside this crate.
+//! A seed determines everything: the cluster, the clients' requests, network delays and losses, crashes, power losses, clocks and
+//! ring changes. The nodes run the production code in one thread, on simulated sockets and disks. The same seed reproduces a run
+//! bit for bit. See this crate's `README.md`.
 
 pub mod alone;
 pub mod answered;

@@ -4,14 +4,14 @@ use crate::scenario::SLOTS;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Number of the operator among the hosts. Nodes have the numbers of their slots.
+/// Host number of the operator. A node's host number is its slot.
 pub const OPERATOR: usize = SLOTS;
-/// Number of the clients' host.
+/// Host number of the clients.
 pub const CLIENTS: usize = SLOTS + 1;
 /// Number of hosts.
 pub const HOSTS: usize = SLOTS + 2;
 
-/// Names one fault.
+/// Identifies a fault.
 pub type FaultId = u32;
 
 /// What a fault does to the packets on a link.

@@ -1,4 +1,4 @@
-//! `annulus-sim`: runs seeds, each in a process of its own, so that nothing of one run is left for the next.
+//! `annulus-sim` runs each seed in its own process, so that no state carries over between runs.
 
 use annulus_sim::scenario::Scenario;
 use annulus_sim::stories::Story;
@@ -21,51 +21,51 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Runs one seed in this process.
+    /// Run one seed in this process.
     One {
-        /// The seed.
+        /// The seed to run.
         #[arg(long)]
         seed: u64,
-        /// Plays a story instead of random requests and faults.
+        /// Run this scripted scenario instead of random requests and faults.
         #[arg(long)]
         story: Option<Story>,
-        /// Tells what happens.
+        /// Print events as they happen.
         #[arg(long)]
         talk: bool,
     },
-    /// Puts in each of the known bugs and tells how many seeds it takes to find it.
+    /// Enable each deliberate bug in turn, and report the first seed that detects it.
     Planted {
-        /// Most seeds to try for each.
+        /// Maximum number of seeds to try for each bug.
         #[arg(long, default_value_t = 400)]
         seeds: usize,
-        /// Only bugs whose name contains this.
+        /// Enable only bugs whose name contains this text.
         #[arg(long, default_value = "")]
         only: String,
-        /// How many at once.
+        /// Number of parallel runs.
         #[arg(long, default_value_t = 2)]
         jobs: usize,
     },
-    /// Runs many seeds.
+    /// Run a number of seeds.
     Run {
-        /// How many.
+        /// Number of seeds.
         #[arg(long, default_value_t = 100)]
         seeds: u64,
-        /// The first of them.
+        /// The first seed.
         #[arg(long, default_value_t = 1)]
         first: u64,
-        /// How many at once.
+        /// Number of parallel runs.
         #[arg(long, default_value_t = 2)]
         jobs: usize,
     },
-    /// Runs seeds for some time.
+    /// Run seeds for a given time.
     Soak {
-        /// How long, in minutes.
+        /// Duration in minutes.
         #[arg(long)]
         minutes: u64,
-        /// The first of them.
+        /// The first seed.
         #[arg(long, default_value_t = 1_000_000)]
         first: u64,
-        /// How many at once.
+        /// Number of parallel runs.
         #[arg(long, default_value_t = 2)]
         jobs: usize,
     },
@@ -78,14 +78,14 @@ fn main() {
         Command::Run { seeds, first, jobs } => fleet::run(first, Some(seeds), None, jobs),
         Command::Soak { minutes, first, jobs } => fleet::run(first, None, Some(minutes * 60), jobs),
     };
-    // Said here without a backtrace, which would only show this function.
+    // Print the error without a backtrace, which would show only this function.
     if let Err(error) = outcome {
         eprintln!("{error:#}");
         std::process::exit(1);
     }
 }
 
-/// Runs a seed and prints what came of it as one line.
+/// Runs a seed, and prints a one-line summary followed by any findings.
 fn one(seed: u64, story: Option<Story>, talk: bool) -> anyhow::Result<()> {
     if let Ok(filter) = std::env::var("RUST_LOG") {
         tracing_subscriber::fmt()
@@ -98,7 +98,7 @@ fn one(seed: u64, story: Option<Story>, talk: bool) -> anyhow::Result<()> {
             .init();
     }
     mad_turmoil::rand::set_rng(StdRng::seed_from_u64(seed));
-    // A thread of its own: what its hash maps are keyed with is drawn anew, from the seed.
+    // Use a new thread, so that the hash keys of its hash maps are drawn from the seeded generator.
     let outcome = std::thread::Builder::new().name("world".to_owned()).stack_size(16 << 20).spawn(move || {
         let _clock = mad_turmoil::time::SimClocksGuard::init();
         world::run(story.map_or_else(|| Scenario::of(seed), |story| story.scenario(seed)), talk)

@@ -1,4 +1,4 @@
-//! Whoever makes things go wrong: draws faults from the seed, and ends each after a while.
+//! The nemesis injects faults drawn from the seed, and ends each after a while.
 
 use crate::host;
 use crate::links::{Effect, FaultId, HOSTS, OPERATOR, hosts_below};
@@ -16,15 +16,15 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// Volumes that are destroyed in one run. One: what two disks hold must survive the loss of one.
+/// Maximum number of volumes destroyed in a run. A write on two disks is only guaranteed to survive the loss of one.
 const VOLUMES_LOST_MAX: u32 = 1;
-/// How often dead processes are looked for.
+/// Interval between checks for processes that have exited.
 const WATCH_PAUSE: Duration = Duration::from_millis(300);
 const HOUR_MS: i64 = 3_600_000;
-/// What wall clocks are set to, from the right time.
+/// Possible offsets of a wall clock from the true time.
 const SKEWS_MS: [i64; 9] = [-HOUR_MS, -2000, -50, 0, 50, 2000, 30_000, HOUR_MS, 30 * 24 * HOUR_MS];
 
-/// Makes faults.
+/// Injects faults.
 pub struct Nemesis {
     shared: Arc<Shared>,
     rng: StdRng,
@@ -33,11 +33,11 @@ pub struct Nemesis {
     next_fault: Duration,
     next_watch: Duration,
     last_id: FaultId,
-    /// Faults under way and when they end.
+    /// Active faults, by the time at which they end.
     ends: BTreeMap<(Duration, FaultId), Cure>,
-    /// Hosts that are down on purpose.
+    /// Hosts that are deliberately down.
     down: BTreeSet<usize>,
-    /// Those of them that a story has crashed.
+    /// The hosts in `down` that a story has crashed.
     crashed: BTreeSet<usize>,
     /// The node that the next fault is aimed at.
     target: Option<usize>,
@@ -46,19 +46,19 @@ pub struct Nemesis {
     /// When the last fault ended.
     last_end: Duration,
     healed: bool,
-    /// How often each kind of fault has happened.
+    /// Number of faults injected, by kind.
     pub counts: BTreeMap<Fault, u32>,
 }
 
-/// What ends a fault.
+/// How to end a fault.
 enum Cure {
-    /// Lifts it from the links.
+    /// Lift it from the links.
     Links,
-    /// Lifts it from the links and starts the host.
+    /// Lift it from the links and start the host.
     Start(usize),
-    /// Resumes a paused node.
+    /// Resume a paused node.
     Resume(usize),
-    /// Cuts or joins a link that flaps, as often again.
+    /// Toggle a flapping link, `left` more times.
     Flap {
         a: usize,
         b: usize,
@@ -68,7 +68,7 @@ enum Cure {
 }
 
 impl Nemesis {
-    /// Nothing has gone wrong yet.
+    /// Creates a nemesis without active faults.
     #[must_use]
     pub fn new(shared: &Arc<Shared>, scheduler: Scheduler) -> Self {
         Self {
@@ -89,10 +89,10 @@ impl Nemesis {
         }
     }
 
-    /// Starts and ends the faults and the processes that are due.
+    /// Starts and ends the faults and processes that are due.
     ///
     /// # Errors
-    /// When a process cannot be started.
+    /// Fails if a process cannot be started.
     pub fn step(&mut self) -> std::io::Result<()> {
         let now = trace::now();
         let phase = self.shared.phase();
@@ -204,7 +204,8 @@ impl Nemesis {
         if let Some(cure) = cure {
             let lasts = match (&cure, fault) {
                 (Cure::Flap { .. }, _) => Duration::from_millis(200),
-                // What is held for longer than peers wait for each other arrives on streams that they have given up.
+                // Keep this below the peers' timeout. Otherwise the held packets would arrive on streams that were already
+                // closed.
                 (_, Fault::Held) => Duration::from_millis(self.rng.random_range(200..950)),
                 _ => lasts,
             };
@@ -212,7 +213,7 @@ impl Nemesis {
         }
     }
 
-    /// Makes it so; returns what ends it. `None`: it cannot happen now.
+    /// Injects a fault, and returns how to end it and a description. Returns `None` if the fault is not possible now.
     fn inflict(&mut self, fault: Fault, id: FaultId) -> Option<(Option<Cure>, String)> {
         match fault {
             Fault::ScaleOut => return self.scale_out().map(|nodes| (None, format!("to {nodes}"))),
@@ -254,7 +255,7 @@ impl Nemesis {
         self.ends.is_empty() && *self.shared.connected_at.lock() > self.last_end
     }
 
-    /// Ends a process, one way or another.
+    /// Stops a node in the way that `fault` specifies.
     fn take_down(&mut self, fault: Fault, id: FaultId, slot: usize) -> Option<()> {
         match fault {
             Fault::PowerLoss => {
@@ -272,7 +273,7 @@ impl Nemesis {
                 Some(())
             }
             _ => {
-                // The host refuses connections, or is silent as the address of a deleted pod is.
+                // The host either refuses connections, or does not respond at all, like the address of a deleted pod.
                 if self.rng.random_bool(0.5) {
                     self.towards(id, Effect::Hold, &hosts_below(HOSTS), slot);
                 }
@@ -281,7 +282,7 @@ impl Nemesis {
         }
     }
 
-    /// Takes the power from all nodes. Each comes back by itself.
+    /// Cuts the power of all nodes. Each restarts after its own random delay.
     fn blackout(&mut self, up: &[usize]) -> String {
         for &slot in up {
             self.last_id += 1;
@@ -294,7 +295,7 @@ impl Nemesis {
         format!("{up:?}")
     }
 
-    /// Upsets a clock or a disk.
+    /// Injects a clock fault or a disk fault.
     fn upset(&mut self, fault: Fault, slot: usize) -> (Option<Cure>, String) {
         let said = host::name(slot);
         match fault {
@@ -315,7 +316,7 @@ impl Nemesis {
         }
     }
 
-    /// Disturbs the links of a node, or that between two.
+    /// Injects a fault into all links of a node, or into the link between two nodes.
     fn disturb(&mut self, fault: Fault, id: FaultId, slot: usize, other: usize) -> Option<Cure> {
         match fault {
             Fault::Pause => {
@@ -367,7 +368,7 @@ impl Nemesis {
             Cure::Resume(slot) => {
                 self.paused.remove(&slot);
                 self.scheduler.set_frozen(slot, false);
-                // The node handles its expired timers first, or else the messages that have waited.
+                // Choose whether the node first handles its expired timers or its queued messages.
                 if self.rng.random_bool(0.5) {
                     self.ends.insert((trace::now() + self.shared.scenario.tick, id), Cure::Links);
                     return Ok(());
@@ -396,7 +397,7 @@ impl Nemesis {
         Ok(())
     }
 
-    /// Splits the nodes and the operator. With a bridge, one node still reaches everybody.
+    /// Partitions the nodes and the operator into two groups. With a bridge, one node still reaches both.
     fn halves(&mut self, id: FaultId, fault: Fault, up: &[usize]) -> String {
         let mut sides = [Vec::new(), Vec::new()];
         let bridge = (fault == Fault::Bridge).then(|| *pick(&mut self.rng, up));
@@ -421,7 +422,7 @@ impl Nemesis {
         Some(())
     }
 
-    /// Destroys a volume, if none was before: what two disks have must survive that of one.
+    /// Destroys a volume, at most once in a run, because a write on two disks is only guaranteed to survive the loss of one.
     fn destroy_volume(&mut self, id: FaultId, slot: usize) -> Option<()> {
         if self.shared.disks_lost.load(Ordering::Relaxed) >= VOLUMES_LOST_MAX {
             return None;
@@ -449,7 +450,7 @@ impl Nemesis {
         Some(fewer)
     }
 
-    /// Two replicas more of everything, with quorums as far from a majority as before; or those taken away again.
+    /// Raises n by two and both quorums by one, or reverts that change.
     fn change_factor(&mut self) -> Option<u8> {
         let mut wanted = self.shared.wanted.lock();
         let least = self.shared.scenario.quorums;
@@ -465,7 +466,7 @@ impl Nemesis {
         Some(wanted.quorums.n)
     }
 
-    /// Starts and ends nodes, so that as many run as the operator has decided. Their volumes stay until it deletes them.
+    /// Starts and stops nodes to match the count that the operator has set. Their volumes remain until the operator deletes them.
     fn run_pods(&mut self) {
         let count = self.shared.processes.lock().count as usize;
         for slot in 0..SLOTS {

@@ -1,6 +1,6 @@
 //! The simulated network: ordered byte streams over links that delay, hold and drop packets.
 //!
-//! Nothing is retransmitted. A stream that has lost a packet stays silent until one of its ends gives it up.
+//! Nothing is retransmitted. A stream that has lost a packet stays silent until one of its ends closes it.
 
 use crate::links::{Effect, FaultId, Links};
 use crate::trace;
@@ -177,7 +177,7 @@ impl Network {
     /// Sends bytes as one segment.
     ///
     /// # Errors
-    /// When the connection was reset, or shut down at this end.
+    /// Fails if the connection was reset, or shut down at this end.
     pub fn write(&mut self, socket: SocketId, bytes: &[u8]) -> io::Result<()> {
         if self.open(socket)?.is_write_closed {
             return Err(io::ErrorKind::BrokenPipe.into());

@@ -1,7 +1,7 @@
-//! The operator's part of a run: asks the nodes, has the planner decide, as the real one does, and hands out the ring.
+//! The simulated operator. Like the real one, it queries the nodes, runs the planner and distributes the ring.
 //!
-//! What it decides is durable where Kubernetes would keep it, and everything else is observed anew in every round, so it may die at
-//! any moment. `nemesis.rs` starts and ends nodes, as Kubernetes does with pods.
+//! Its decisions are stored durably, as Kubernetes would store them, and everything else is observed again in each reconcile, so
+//! it may crash at any time. `nemesis.rs` starts and stops nodes, as Kubernetes does with pods.
 
 use crate::check;
 use crate::host::{PEER_PORT, RESP_PORT, name};
@@ -27,18 +27,18 @@ use std::time::Duration;
 use tonic::transport::Channel;
 use uuid::Uuid;
 
-/// A node may wait for peers that it has not heard of for a while.
+/// Allows for a node that waits for peers from which it has not heard recently.
 const CALL_TIMEOUT: Duration = Duration::from_millis(1500);
-/// Shortest pause between two rounds once the faults are over and nothing is left to do.
+/// Minimum interval between reconciles once the faults have ended and nothing is left to do.
 const IDLE_PAUSE: Duration = Duration::from_millis(500);
 
-/// The connection to each slot, while calls over it succeed.
+/// The connection to each slot. It is dropped when a status call fails.
 type Connections = [Option<ControlClient<Channel>>; SLOTS];
 
-/// Works until its host crashes.
+/// Reconciles until the operator's host crashes.
 ///
 /// # Errors
-/// When the scenario has an impossible number of partitions.
+/// Fails if the scenario has an invalid number of partitions.
 pub async fn run(shared: Arc<Shared>) -> anyhow::Result<()> {
     let connector = wire::connector(&shared, OPERATOR);
     let mut connections = Connections::default();
@@ -72,7 +72,7 @@ fn desired(shared: &Shared) -> anyhow::Result<Desired> {
     Ok(Desired { delete_on_scale_in: shared.scenario.deletes_volumes, level: shared.scenario.level, ..desired })
 }
 
-/// Asks all nodes that there are.
+/// Queries the status of all nodes.
 async fn observe(shared: &Arc<Shared>, connector: &Connector, connections: &mut Connections) -> Vec<Process> {
     let slots: Vec<usize> = {
         let slots = shared.slots.lock();
@@ -104,7 +104,7 @@ async fn observe(shared: &Arc<Shared>, connector: &Connector, connections: &mut 
         .collect()
 }
 
-/// Has the planner decide, and keeps what it decided.
+/// Runs the planner and stores its decision.
 fn decide(shared: &Shared, desired: &Desired, nodes: Vec<Process>) -> Plan {
     let volumes: Vec<u32> = {
         let slots = shared.slots.lock();
@@ -112,7 +112,7 @@ fn decide(shared: &Shared, desired: &Desired, nodes: Vec<Process>) -> Plan {
         (0..slots.len()).filter(has_one).filter_map(|slot| u32::try_from(slot).ok()).collect()
     };
     let mut processes = shared.processes.lock();
-    // Only the first ring takes a key.
+    // Only the first ring needs a hash key.
     let key = if processes.ring.is_none() { shared.random().to_be_bytes() } else { [0; 16] };
     let plan = annulus_planner::plan(desired, &processes.observed(desired, nodes, volumes), HashKey(key));
     let Some(action) = &plan.action else { return plan };
@@ -139,7 +139,7 @@ fn decide(shared: &Shared, desired: &Desired, nodes: Vec<Process>) -> Plan {
     plan
 }
 
-/// A node that tells of a partition copied is struck, as the seed has it: what it told has to be on its disk.
+/// Randomly cuts the power of a node that has just reported a partition as copied, to check that the copy is durable by then.
 fn note_copied(shared: &Shared, nodes: &[Process]) {
     if !shared.scenario.strikes || shared.phase() != Phase::Chaos {
         return;
@@ -155,7 +155,7 @@ fn note_copied(shared: &Shared, nodes: &[Process]) {
     }
 }
 
-/// Planted bugs of whoever reads what nodes say.
+/// Applies the deliberate bugs that misinterpret the nodes' reports.
 fn misread(shared: &Shared, mut nodes: Vec<Process>) -> Vec<Process> {
     let processes = shared.processes.lock();
     let Some(ring) = &processes.ring else { return nodes };
@@ -164,7 +164,7 @@ fn misread(shared: &Shared, mut nodes: Vec<Process>) -> Vec<Process> {
             let Some(node) = nodes.iter_mut().find(|node| name(node.ordinal as usize) == member.name) else {
                 continue;
             };
-            // One that is silent is taken for one that agrees, though not for one that may go.
+            // Treat a node that does not respond as having the current epoch, but not as removable.
             let silent = || NodeStatus {
                 incarnation: Bytes::copy_from_slice(member.incarnation.as_bytes()),
                 cluster: Bytes::copy_from_slice(ring.cluster.as_bytes()),
@@ -185,7 +185,7 @@ fn misread(shared: &Shared, mut nodes: Vec<Process>) -> Vec<Process> {
     nodes
 }
 
-/// What nodes have yet to do once the ring is as wished.
+/// Describes the work that the nodes still have to do after the ring has reached its desired state.
 fn unfinished(shared: &Shared, nodes: &[Process]) -> Vec<String> {
     let epoch = shared.epoch();
     let mut left = Vec::new();
@@ -212,7 +212,7 @@ fn unfinished(shared: &Shared, nodes: &[Process]) -> Vec<String> {
     left
 }
 
-/// Hands the ring to every node that has an older one.
+/// Sends the ring to every node that has an older one.
 async fn hand_over(shared: &Shared, connections: &Connections, nodes: &[Process]) {
     let Some(ring) = shared.processes.lock().ring.clone() else { return };
     let document = SignedRing::unsigned(to_json(&ring));

@@ -1,9 +1,9 @@
-//! What must be true of a key, told from sets of events instead of version vectors.
+//! The oracle computes the expected state of a key from sets of events, independently of version vectors.
 //!
-//! An event is one write, named by its key and its dot. Which events there are, and what each had seen, is learned from two
-//! sources: the contexts that clients gave with their writes, and the objects as they were first committed by the node
-//! that issued the dot. How objects are merged is not looked at: whether a value should be there is decided by asking
-//! whether any event that had seen it, and so replaced it, exists.
+//! An event is one write, identified by its key and its dot. The oracle learns the events, and which earlier events each had
+//! seen, from two sources: the contexts that clients sent with their writes, and each object as first committed by the node that
+//! issued the dot. It does not use the production merge logic. A value should be present unless some event had seen it, and
+//! therefore replaced it.
 
 use crate::history::{Kind, Op, OpId};
 use crate::holdings::{Holdings, is_deleted};
@@ -13,14 +13,14 @@ use dynamo::ring::RingView;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// One write, as a disk has seen it.
+/// One write, as stored on a disk.
 #[derive(Clone, Debug)]
 pub struct Event {
-    /// What was written.
+    /// The value written.
     pub value: Value,
-    /// The write of a client that it comes from; a tombstone does not tell.
+    /// The client operation that wrote it. Unknown for a tombstone.
     pub op: Option<OpId>,
-    /// What the object had seen when its coordinator committed it, and which values were still in it.
+    /// The object's context and siblings when the coordinator committed the event.
     pub at_birth: Option<(Context, Vec<Dot>)>,
 }
 
@@ -30,16 +30,16 @@ pub struct Oracle {
     events: BTreeMap<(Bytes, Dot), Event>,
     by_op: BTreeMap<OpId, Vec<Dot>>,
     by_key: BTreeMap<Bytes, Vec<Dot>>,
-    /// What the disk of each incarnation was given last of a key.
+    /// The latest object for each key on the disk of each incarnation.
     last: BTreeMap<(u64, Bytes), Object>,
     held: Holdings,
-    /// When the mark of a key's deletion was removed from a disk, or what a key notes, and the events that it told of.
+    /// The events whose tombstones or version vector entries were garbage-collected from a disk, and when.
     collected: Collected,
     faults: Vec<String>,
 }
 
 impl Oracle {
-    /// Takes note of an object that the disk of an incarnation has been given.
+    /// Records the events in an object that the disk of an incarnation has committed.
     pub fn committed(&mut self, incarnation: u64, key: &[u8], encoded: &Bytes) {
         let Ok(object) = Object::decode(encoded.clone()) else {
             self.faults.push(format!("an object of key {} cannot be decoded", name(key)));
@@ -65,7 +65,7 @@ impl Oracle {
         }
     }
 
-    /// Takes note of the object that is the last one which the disk of an incarnation has of a key.
+    /// Records the latest object for a key on the disk of an incarnation.
     pub fn stored(&mut self, incarnation: u64, key: &Bytes, encoded: &Bytes, at: Duration) {
         let Ok(object) = Object::decode(encoded.clone()) else { return };
         self.held.object(incarnation, key, &object);
@@ -79,71 +79,71 @@ impl Oracle {
         }
     }
 
-    /// Takes note of a hint that the disk of an incarnation has been given.
+    /// Records a hint stored on the disk of an incarnation.
     pub fn hinted(&mut self, incarnation: u64, hint_key: &Bytes, key: &Bytes, encoded: &Bytes) {
         if let Ok(object) = Object::decode(encoded.clone()) {
             self.held.hint(incarnation, hint_key, key, &object);
         }
     }
 
-    /// Takes note of a hint that is removed from the disk of an incarnation.
+    /// Records the removal of a hint from the disk of an incarnation.
     pub fn hint_removed(&mut self, incarnation: u64, hint_key: &Bytes, key: &Bytes) {
         self.held.hint_removed(incarnation, hint_key, key);
     }
 
-    /// Takes note of a disk that was destroyed.
+    /// Records that a disk was destroyed.
     pub fn destroyed(&mut self, incarnation: u64) {
         self.held.forget(incarnation);
         self.held.anything_destroyed = true;
     }
 
-    /// Takes note of a disk that its node has given up, on the proof of which it was taken away.
+    /// Records that a disk was removed after its node proved that this was safe.
     pub fn given_up(&mut self, incarnation: u64) {
         self.held.given_up(incarnation, &self.collected);
     }
 
-    /// Objects that were dropped from a disk though they were nowhere else.
+    /// Takes the violations in which a disk dropped the only copy of an object.
     pub fn take_dropped(&mut self) -> Vec<String> {
         std::mem::take(&mut self.held.dropped)
     }
 
-    /// Hints that were removed before they were delivered.
+    /// Takes the violations in which a hint was removed before it was delivered.
     pub fn take_undelivered(&mut self) -> Vec<String> {
         std::mem::take(&mut self.held.undelivered)
     }
 
-    /// Takes note of a ring that the operator has decided on.
+    /// Records a ring that the operator has published.
     pub fn ring(&mut self, ring: RingView) {
         self.held.rings.push(ring);
     }
 
-    /// Takes note of a key that is removed from the disk of an incarnation.
+    /// Records the removal of a key from the disk of an incarnation.
     pub fn removed(&mut self, incarnation: u64, key: &Bytes, at: Duration) {
         self.held.object_removed(incarnation, key, &self.collected);
         let Some(last) = self.last.remove(&(incarnation, key.clone())).filter(is_deleted) else { return };
         self.collected.entry(key.clone()).or_default().push((at, last.context()));
     }
 
-    /// Whether an event had been seen when a mark of the key's deletion was collected, so that no disk needs to tell
-    /// of it any more.
+    /// Whether a garbage-collected tombstone or version vector entry covered an event, so that no disk needs to record the event
+    /// any more.
     #[must_use]
     pub fn is_collected(&self, key: &[u8], dot: Dot) -> bool {
         self.is_collected_by(key, dot, Duration::MAX)
     }
 
-    /// The same by some time.
+    /// Whether an event had been garbage-collected by the time `by`.
     #[must_use]
     pub fn is_collected_by(&self, key: &[u8], dot: Dot, by: Duration) -> bool {
         is_collected(&self.collected, key, dot, by)
     }
 
-    /// Of the events that a context covers, those of which disks still have to tell.
+    /// Returns the part of a context that has not been garbage-collected, and that disks must therefore still record.
     #[must_use]
     pub fn without_collected(&self, key: &[u8], context: &Context) -> Context {
         context.iter().filter(|&(actor, counter)| !self.is_collected(key, Dot { actor, counter })).collect()
     }
 
-    /// An object without what may be gone at other disks already.
+    /// Returns an object without the version vector entries that other disks may already have garbage-collected.
     #[must_use]
     pub fn without_notes(&self, key: &[u8], object: &Object) -> Object {
         let seen = object.context();
@@ -174,13 +174,14 @@ impl Oracle {
         self.by_op.entry(op).or_default().push(later);
     }
 
-    /// Dots under which a client's write was stored. More than one when a second coordinator was asked, or the write was superseded.
+    /// Returns the dots under which a client's write was stored. There are several if the write was retried at another
+    /// coordinator, or superseded.
     #[must_use]
     pub fn dots_of(&self, op: OpId) -> &[Dot] {
         self.by_op.get(&op).map_or(&[], Vec::as_slice)
     }
 
-    /// Whether an event that had seen this one exists, so that the value is rightly gone.
+    /// Whether some event had seen this one, so that its value is legitimately gone.
     #[must_use]
     pub fn is_replaced(&self, dot: Dot, ops_of_key: &[&Op]) -> bool {
         let stored = |op: &Op| !op.is_put() || !self.dots_of(op.id).is_empty();
@@ -191,24 +192,24 @@ impl Oracle {
         let Some(key) = ops_of_key.first().map(|op| &op.key) else { return false };
         let others = self.by_key.get(key).into_iter().flatten().filter(|other| **other != dot);
         others.filter_map(|other| self.events.get(&(key.clone(), *other))).any(|other| {
-            // Whoever gave a context has replaced what that covers and nothing else.
+            // A write with a context replaces only the events that the context covers.
             let chosen = other.op.and_then(|op| ops_of_key.iter().find(|candidate| candidate.id == op));
             chosen.is_none_or(|op| op.given.is_none())
                 && match &other.at_birth {
                     Some((seen, left)) => seen.covers(dot) && !left.contains(&dot),
-                    // Its coordinator never committed it, so what it had seen is not known.
+                    // Its coordinator never committed it, so the events that it had seen are unknown.
                     None => chosen.is_none_or(|op| op.kind == Kind::Overwrite),
                 }
         })
     }
 
-    /// Whether an acknowledged write has surely seen this event.
+    /// Returns an acknowledged write that has certainly seen this event, if any.
     #[must_use]
     pub fn is_replaced_by_acknowledged<'a>(&self, dot: Dot, ops_of_key: &[&'a Op]) -> Option<&'a Op> {
         ops_of_key.iter().copied().filter(|op| op.acknowledged()).find(|op| match (&op.given, op.kind) {
             (Some(given), _) => given.covers(dot),
             (None, Kind::Overwrite) => match self.dots_of(op.id) {
-                // With more than one dot it is not known which of them was acknowledged.
+                // With several dots, it is unknown which one was acknowledged.
                 [only] => *only != dot && self.had_seen(&op.key, *only, dot),
                 _ => false,
             },
@@ -223,7 +224,7 @@ impl Oracle {
             .is_some_and(|(seen, left)| seen.covers(earlier) && !left.contains(&earlier))
     }
 
-    /// Things that no disk should ever have been given.
+    /// Takes the violations in which a disk stored an undecodable object, or two values for one dot.
     pub fn take_faults(&mut self) -> Vec<String> {
         std::mem::take(&mut self.faults)
     }
@@ -241,15 +242,15 @@ impl Oracle {
     }
 }
 
-/// What was collected of each key, and when.
+/// For each key, the events that were garbage-collected, and when.
 pub type Collected = BTreeMap<Bytes, Vec<(Duration, Context)>>;
 
-/// Whether an event had been collected by some time.
+/// Whether an event had been garbage-collected by the time `by`.
 pub fn is_collected(collected: &Collected, key: &[u8], dot: Dot, by: Duration) -> bool {
     collected.get(key).into_iter().flatten().any(|(at, seen)| *at <= by && seen.covers(dot))
 }
 
-/// Payload by which a write is known: its number, and some filling.
+/// Returns a payload that identifies a write: its number, followed by padding.
 #[must_use]
 pub fn payload(op: OpId, filling: usize) -> Bytes {
     let mut bytes = format!("{:08x}", op.0).into_bytes();
@@ -257,7 +258,7 @@ pub fn payload(op: OpId, filling: usize) -> Bytes {
     Bytes::from(bytes)
 }
 
-/// The write that a payload comes from.
+/// Returns the write that a payload comes from.
 #[must_use]
 pub fn op_of_bytes(bytes: &[u8]) -> Option<OpId> {
     let digits = std::str::from_utf8(bytes.get(..8)?).ok()?;

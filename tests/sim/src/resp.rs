@@ -1,4 +1,4 @@
-//! As much of a Redis client as the workload needs.
+//! A minimal Redis client for the workloads.
 
 use crate::host::{RESP_PORT, name};
 use crate::links::CLIENTS;
@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-/// A client's connections, by slot. One on which no reply has come is not used again.
+/// A client's connections, by slot. A connection is discarded if a reply does not arrive.
 pub struct Connections {
     connector: Connector,
     timeout: Duration,
@@ -24,18 +24,18 @@ struct Connection {
     read: BytesMut,
 }
 
-/// What came back.
+/// A RESP reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
     /// A status or a number.
     Line(String),
     /// An error.
     Error(String),
-    /// A value or none.
+    /// A bulk string or nil.
     Bulk(Option<Bytes>),
-    /// Several values.
+    /// An array of bulk strings.
     Array(Vec<Bytes>),
-    /// Several replies that are not all values.
+    /// An array with elements other than bulk strings.
     Mixed(Vec<Reply>),
 }
 
@@ -52,7 +52,7 @@ impl Reply {
 }
 
 impl Connections {
-    /// None yet.
+    /// Creates an empty set of connections.
     #[must_use]
     pub fn new(shared: &Arc<Shared>) -> Self {
         Self {
@@ -62,12 +62,12 @@ impl Connections {
         }
     }
 
-    /// Sends a command to a node, and returns its reply; `None`: there was none.
+    /// Sends a command to a node. Returns its reply, or `None` if there was none.
     pub async fn call(&mut self, slot: usize, arguments: &[&[u8]]) -> Option<Reply> {
         self.pipeline(slot, &[arguments.to_vec()]).await?.pop()
     }
 
-    /// Sends commands to a node at once, and returns their replies; `None`: not all have come.
+    /// Sends a pipeline of commands to a node. Returns their replies, or `None` if any is missing.
     pub async fn pipeline(&mut self, slot: usize, commands: &[Vec<impl AsRef<[u8]>>]) -> Option<Vec<Reply>> {
         let timeout = self.timeout;
         let work = async {

@@ -1,4 +1,4 @@
-//! What a seed decides: the cluster, the clients, and which faults there are and how often.
+//! The parameters that a seed determines: the cluster, the clients, and the kinds and frequency of faults.
 
 use crate::scheduler::ClockRate;
 use crate::stories::Story;
@@ -8,46 +8,46 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use std::time::Duration;
 
-/// Most nodes that a run ever has.
+/// Maximum number of nodes in a run.
 pub const SLOTS: usize = 7;
 /// The rates of the nodes' clocks. The fastest is 4.9 % faster than the slowest, and the documented limit is 5 %.
 const CLOCK_RATES: [ClockRate; 5] =
     [ClockRate(976), ClockRate(976), ClockRate::EXACT, ClockRate(1024), ClockRate(1024)];
 
-/// Everything about a run that is decided before it begins.
+/// All parameters of a run that are fixed before it starts.
 #[derive(Clone, Debug)]
 pub struct Scenario {
     /// The seed.
     pub seed: u64,
-    /// Nodes that the cluster begins with.
+    /// Initial number of nodes.
     pub nodes: usize,
-    /// Replication factor and quorums at the beginning; r + w > n always. n is raised at times, and never lower.
+    /// Initial replication factor and quorums, always with r + w > n. A run may raise n, but never lowers it below this value.
     pub quorums: Quorums,
-    /// Partitions of the ring.
+    /// Number of partitions of the ring.
     pub partitions: u32,
     /// Data level of the ring. `None`: the newest.
     pub level: Option<u32>,
-    /// Step of the simulated network.
+    /// Time step of the simulated network.
     pub tick: Duration,
-    /// Longest time that a message takes while nothing is wrong.
+    /// Maximum latency of a message without faults.
     pub latency_max: Duration,
-    /// Time that a commit takes.
+    /// Duration of a commit.
     pub commit_time: Duration,
-    /// The longest time that a read takes which misses the caches.
+    /// Maximum duration of a read that misses the caches.
     pub read_time_max: Duration,
-    /// How long clients work and faults happen.
+    /// Duration of the chaos phase, in which clients send requests and faults occur.
     pub chaos: Duration,
-    /// Clients at once.
+    /// Number of concurrent clients.
     pub clients: usize,
-    /// Different keys.
+    /// Number of distinct keys.
     pub keys: u32,
-    /// Longest pause of a client between two operations.
+    /// Maximum think time of a client between operations.
     pub think_max: Duration,
-    /// Longest time that a fault lasts.
+    /// Maximum duration of a fault.
     pub fault_lasts_max: Duration,
     /// Mean time between two faults.
     pub fault_pause: Duration,
-    /// How long a node works on a client's request.
+    /// A node's timeout for a client request.
     pub request_timeout: Duration,
     /// How long a node waits for a replica.
     pub replica_timeout: Duration,
@@ -55,32 +55,33 @@ pub struct Scenario {
     pub client_timeout: Duration,
     /// The rate of each slot's monotonic clock.
     pub clock_rates: [ClockRate; SLOTS],
-    /// Pause of a node between two rounds of anti-entropy.
+    /// Interval between a node's anti-entropy rounds.
     pub repair_pause: Duration,
-    /// Pause of a node between two rounds over the hints that it holds.
+    /// Interval between a node's hinted handoff rounds.
     pub hint_pause: Duration,
-    /// Pause of a node between two rounds of collecting what is dead.
+    /// Interval between a node's garbage collections of deleted and expired keys.
     pub collect_pause: Duration,
-    /// Pause of the operator between two looks.
+    /// Interval between the operator's reconciles.
     pub operator_pause: Duration,
-    /// Bytes a second that a node sends, and receives, by copying.
+    /// Rate limit, in bytes per second, at which a node sends copied data, and at which it receives it.
     pub copy_bytes_per_second: u64,
-    /// Whether the volume of a node goes after a scale in. Others are kept, and nodes are started on them again.
+    /// Whether a node's volume is deleted after scaling in. Otherwise it is retained, and reused when scaling out.
     pub deletes_volumes: bool,
-    /// Whether nodes lose power at the very moment when the operator hears that they have copied a partition.
+    /// Whether nodes lose power just when the operator learns that they have copied a partition.
     pub strikes: bool,
-    /// Whether there are clients that look at what became of answered writes. They need [fresh reads](Self::reads_are_fresh), and
-    /// wall clocks that agree.
+    /// Whether to run the clients that check that acknowledged writes are not undone. They need [fresh
+    /// reads](Self::reads_are_fresh) and synchronized wall clocks.
     pub looks_back: bool,
-    /// Whether clients ask the first holder of a key for it, as those do that know the ring: of every other key, and around their writes.
+    /// Whether clients read from a key's first replica, as ring-aware clients do. This applies to every other key, and to the
+    /// reads before and after their writes.
     pub knows_ring: bool,
-    /// The one node that anything happens to. `None`: it may happen to each.
+    /// The only node that has faults. `None`: any node may have them.
     pub victim: Option<usize>,
     /// Whether a fault of a node starts only when all nodes have recovered from the previous one. Ring changes overlap with faults.
     pub one_at_a_time: bool,
     /// Whether each fault waits for an intent of a transaction over several hash slots, and hits one of its leaders.
     pub aims_at_intents: bool,
-    /// The script that takes the place of random clients and faults.
+    /// The script that replaces the random clients and faults.
     pub story: Option<Story>,
     /// Faults that may happen, and their weights.
     pub faults: Vec<(Fault, u32)>,
@@ -89,51 +90,51 @@ pub struct Scenario {
 /// Kinds of faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fault {
-    /// A process dies; its disk keeps what was written.
+    /// A process crashes. Its disk retains all written data.
     Crash,
-    /// A machine loses power; its disk keeps what was synced.
+    /// A machine loses power. Its disk retains the synced data.
     PowerLoss,
-    /// All machines lose power and come back one after the other.
+    /// All machines lose power, and restart one after another.
     Blackout,
-    /// A process is told to end and is started again.
+    /// A process shuts down gracefully and is restarted.
     Restart,
     /// A process is frozen, as by `SIGSTOP`. Its clock continues, and messages to it wait.
     Pause,
     /// A node exchanges no messages with other nodes or the operator until the fault is over. Clients reach it.
     Isolated,
-    /// Likewise, but only messages to the node are held.
+    /// Messages from other nodes and the operator to a node are held until the fault is over.
     Deaf,
-    /// All that a node sends to other nodes is lost.
+    /// All messages from a node to other nodes are lost.
     Mute,
-    /// Two halves cannot reach each other.
+    /// A network partition into two groups.
     Halves,
-    /// One node can send to another and not receive from it.
+    /// A node can send to the other nodes, but all their messages to it are lost.
     OneWay,
-    /// Two halves see each other only through one node.
+    /// Two groups cannot reach each other, but one node reaches both.
     Bridge,
-    /// A link that goes and comes.
+    /// A link repeatedly goes down and comes back.
     Flapping,
-    /// What two nodes send each other arrives only when it is over.
+    /// Messages between two nodes are held until the fault is over.
     Held,
-    /// Links that lose messages.
+    /// A link loses messages.
     Loss,
-    /// A link that is slow.
+    /// A link is slow.
     Delay,
-    /// A wall clock that is set to another time.
+    /// A wall clock jumps.
     Skew,
-    /// A disk whose commits fail for a while.
+    /// A disk fails its next few commits.
     FailedCommits,
-    /// A disk that is full for a while.
+    /// A disk is full for a while.
     DiskFull,
     /// A volume is destroyed: the node comes back with an empty one.
     VolumeLoss,
     /// A node is added to the cluster.
     ScaleOut,
-    /// A node is taken from the cluster.
+    /// A node is removed from the cluster.
     ScaleIn,
     /// The replication factor is raised, or lowered again.
     Factor,
-    /// The operator dies and comes back.
+    /// The operator crashes and restarts.
     OperatorCrash,
 }
 
@@ -160,8 +161,8 @@ const ALL: [(Fault, u32); 20] = [
     (Fault::OperatorCrash, 1),
 ];
 
-/// Two nodes that cannot speak to each other for long, while both can to all others: hints for those that the others see
-/// well, and members of a list that are never all reached by one node.
+/// Long outages of links between nodes that are otherwise reachable. They produce hints for nodes that others consider up, and
+/// preference lists whose members no single node can all reach.
 const LONG_CUTS: [(Fault, u32); 7] = [
     (Fault::OneWay, 6),
     (Fault::Held, 8),
@@ -172,16 +173,16 @@ const LONG_CUTS: [(Fault, u32); 7] = [
     (Fault::Factor, 1),
 ];
 
-/// Little else than ring changes, for runs in which nodes lose power whenever they have copied something.
+/// Mostly ring changes, for runs in which nodes lose power after copying a partition.
 const MOVES: [(Fault, u32); 4] =
     [(Fault::ScaleOut, 4), (Fault::ScaleIn, 3), (Fault::Factor, 2), (Fault::PowerLoss, 1)];
 
-/// Nodes that are away for long while the ring changes: hints for those who are no longer in the list, and lists of
-/// another length.
+/// Long outages of nodes during ring changes. They produce hints for nodes that have left the preference list, and lists whose
+/// length has changed.
 const LONG_ABSENCES: [(Fault, u32); 5] =
     [(Fault::Crash, 4), (Fault::Halves, 4), (Fault::ScaleOut, 2), (Fault::ScaleIn, 3), (Fault::Factor, 4)];
 
-/// Nodes that stand still, and carry out late what they were sent before.
+/// Nodes that hang, and later execute the requests that were sent to them earlier.
 const HANGS: [(Fault, u32); 7] = [
     (Fault::Pause, 6),
     (Fault::Isolated, 2),
@@ -192,7 +193,7 @@ const HANGS: [(Fault, u32); 7] = [
     (Fault::ScaleIn, 1),
 ];
 
-/// Nodes that others cannot reach for a moment, while clients can, and those that come back at once.
+/// Nodes that are briefly unreachable for peers but not for clients, and nodes that restart immediately.
 const SHORT_CUTS: [(Fault, u32); 8] = [
     (Fault::OneWay, 6),
     (Fault::Held, 6),
@@ -204,7 +205,7 @@ const SHORT_CUTS: [(Fault, u32); 8] = [
     (Fault::FailedCommits, 3),
 ];
 
-/// One node that is away in one way or another.
+/// Different ways for a single node to be down or unreachable.
 const ONE_AWAY: [(Fault, u32); 3] = [(Fault::Crash, 2), (Fault::Pause, 2), (Fault::OneWay, 2)];
 
 /// Faults of a single node. None drops packets between running nodes: a stream with a gap would stay broken after the fault is over.
@@ -239,7 +240,7 @@ impl Scenario {
         let mut rng = stream(seed, 1);
         let n = if rng.random_bool(0.8) { 3 } else { rng.random_range(2..=5) };
         let majority = n / 2 + 1;
-        // r + w > n throughout. A write acknowledged by one disk may go with that disk: not here.
+        // Always r + w > n. w = 1 is excluded, because such a write could be lost with a single disk.
         let (r, w) = match rng.random_range(0..5) {
             0 => (1, n),
             1 => (n - 1, 2),
@@ -269,7 +270,7 @@ impl Scenario {
             fault_lasts_max: Duration::from_secs(4),
             request_timeout: Duration::from_secs(2),
             replica_timeout: Duration::from_millis(500),
-            // A node answers within its request timeout, but a connection that is cut does not report that.
+            // A node replies within its request timeout, but over a cut connection the reply never arrives.
             client_timeout: Duration::from_millis(2500),
             clock_rates: std::array::from_fn(|_| *pick(&mut upkeep, &CLOCK_RATES)),
             repair_pause: Limits::default().repair_pause,
@@ -294,7 +295,8 @@ impl Scenario {
         !self.quorums.sloppy || self.one_at_a_time
     }
 
-    /// The rate of a slot's wall clock. Where plain writes are ordered by it, it is kept right, as by NTP.
+    /// Returns the rate of a slot's wall clock. In runs that check the order of plain writes, which depends on it, the clock is
+    /// exact, as with NTP.
     #[must_use]
     pub fn wall_clock_rate(&self, slot: usize) -> ClockRate {
         if self.looks_back { ClockRate::EXACT } else { self.clock_rates[slot] }
@@ -345,7 +347,7 @@ impl Scenario {
             2 => {
                 self.faults = MOVES.to_vec();
                 self.strikes = true;
-                // What is not yet on a disk when it is said to be stays so for long.
+                // Slow commits widen the window in which data that is reported too early is not durable yet.
                 self.commit_time = Duration::from_millis(*pick(rng, &[60, 150, 300]));
                 self.operator_pause = Duration::from_millis(50);
             }
@@ -355,11 +357,11 @@ impl Scenario {
                 self.fault_pause = Duration::from_millis(*pick(rng, &[400, 1000]));
                 (self.looks_back, self.knows_ring) = (true, true);
                 self.quorums = Quorums { n: 3, r: 2, w: 2, sloppy: false };
-                // Each node has each key.
+                // Every node has a replica of every key.
                 self.nodes = 3;
                 (self.clients, self.keys, self.think_max) = (3, 4, Duration::from_millis(20));
                 if self.seed % 16 == 3 {
-                    // Nothing else may hold up a write at the others.
+                    // No other fault may delay writes on the other nodes.
                     self.faults = ONE_AWAY.to_vec();
                     self.victim = Some(rng.random_range(0..self.nodes));
                 }
@@ -376,14 +378,14 @@ impl Scenario {
             }
             7 => {
                 self.faults = HANGS.to_vec();
-                // Rings that have not been raised after an upgrade repeat writes in another way.
+                // Rings whose data level was not raised after an upgrade retry writes differently.
                 self.level = (self.seed % 16 == 15).then_some(LEVEL_SINGLE_TIMESTAMP - 1);
                 self.looks_back = true;
                 let majority = self.quorums.n / 2 + 1;
                 self.quorums = Quorums { r: majority, w: majority, sloppy: false, ..self.quorums };
-                // Some have others write for them.
+                // With more nodes than replicas, some nodes forward their writes.
                 self.nodes = self.nodes.max(usize::from(self.quorums.n) + 1);
-                // One at a time, mostly, so that writes are answered meanwhile.
+                // Faults rarely overlap, so that writes are acknowledged during them.
                 self.fault_pause = Duration::from_millis(*pick(rng, &[1000, 2500]));
                 (self.clients, self.think_max) = (2, Duration::from_millis(20));
             }
@@ -392,8 +394,8 @@ impl Scenario {
     }
 }
 
-/// Some runs have every kind of fault, some a few, and some little else than ring changes with one other kind: what is
-/// rare together is looked at alone as well.
+/// Chooses the faults of a run: all kinds, a few kinds, or ring changes with one other kind. A situation that is rare among all
+/// faults is thereby also tested in isolation.
 fn faults(rng: &mut StdRng) -> Vec<(Fault, u32)> {
     let mut faults = ALL.to_vec();
     match rng.random_range(0..3) {
@@ -410,16 +412,16 @@ fn faults(rng: &mut StdRng) -> Vec<(Fault, u32)> {
     faults
 }
 
-/// One of the streams of random numbers of a seed.
+/// Returns the random number stream with this number for a seed.
 #[must_use]
 pub fn stream(seed: u64, number: u64) -> StdRng {
     StdRng::seed_from_u64(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ number.wrapping_mul(0xd134_2543_de82_ef95))
 }
 
-/// One of several.
+/// Picks a random element.
 ///
 /// # Panics
-/// If there are none.
+/// Panics if the slice is empty.
 pub fn pick<'a, T>(rng: &mut StdRng, from: &'a [T]) -> &'a T {
     &from[rng.random_range(0..from.len())]
 }

@@ -45,16 +45,16 @@ struct Process {
 }
 
 impl Scheduler {
-    /// No process runs yet. `rng` decides in which order they run in each step.
+    /// Creates a scheduler without processes. `rng` decides the order in which processes run in each step.
     #[must_use]
     pub fn new(rng: StdRng) -> Self {
         Self { processes: Default::default(), rng }
     }
 
-    /// Starts a process, after killing the one that the host has.
+    /// Starts a process, after killing the host's current one.
     ///
     /// # Errors
-    /// When tokio cannot create a runtime.
+    /// Fails if tokio cannot create a runtime.
     pub fn start(
         &mut self,
         host: usize,
@@ -88,10 +88,10 @@ impl Scheduler {
         self.processes[host].is_some()
     }
 
-    /// Runs each process that is not frozen for `tick`, and advances the simulation's time by that.
+    /// Runs each process that is not frozen for `tick`, and advances the simulated time by `tick`.
     ///
     /// # Errors
-    /// When a process has exited with an error or a panic.
+    /// Fails if a process has exited with an error or a panic.
     pub fn step(&mut self, tick: Duration) -> anyhow::Result<()> {
         let now = trace::now();
         let mut order: [usize; HOSTS] = std::array::from_fn(|host| host);
@@ -140,7 +140,7 @@ mod tests {
     /// When a process woke up, in milliseconds of the simulation and of its own clock.
     type Wakeups = Rc<RefCell<Vec<(u128, u128)>>>;
 
-    /// Starts a process that sleeps for a second, again and again.
+    /// Starts a process that repeatedly sleeps for a second.
     fn sleeper(rate: ClockRate) -> (Scheduler, Wakeups) {
         let (mut scheduler, wakeups) = (Scheduler::new(stream(1, 1)), Wakeups::default());
         let recorded = wakeups.clone();

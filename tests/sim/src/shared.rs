@@ -1,4 +1,4 @@
-//! What the parts of a run share: disks, the history, the operator's document, findings.
+//! The state that all parts of a run share: disks, the history, the operator's decisions and the findings.
 
 use crate::answered;
 use crate::atomic::Transaction;
@@ -28,28 +28,28 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use uuid::{Builder, Uuid};
 
-/// Wall clock at the beginning of every run, in milliseconds since 1970.
+/// Wall clock at the start of every run, in milliseconds since 1970.
 const WALL_AT_START_MS: u64 = 1_800_000_000_000;
 
-/// Something that must not be.
+/// A violation of an invariant.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
-    /// Who found it.
+    /// The checker that found it.
     pub checker: &'static str,
-    /// What it is.
+    /// A description.
     pub what: String,
 }
 
-/// How far the run is.
+/// The phase of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Phase {
-    /// The first ring is on its way.
+    /// The first ring is being created and distributed.
     Start,
-    /// Clients work and faults happen.
+    /// Clients send requests and faults occur.
     Chaos,
-    /// All faults are over; the cluster comes to rest.
+    /// All faults have ended, and the cluster settles.
     Healing,
-    /// Everything is looked at.
+    /// The final checks run.
     Checking,
 }
 
@@ -58,29 +58,29 @@ pub enum Phase {
 pub struct Volume {
     /// Its identity.
     pub incarnation: Uuid,
-    /// What is on it.
+    /// Its data.
     pub disk: Arc<Disk>,
 }
 
-/// Where a node can be: a pod's name, its address and its volume.
+/// The equivalent of a pod: a name, an address and a volume for a node. Unrelated to hash slots.
 #[derive(Default)]
 pub struct Slot {
-    /// The volume, while there is one.
+    /// The current volume, if any.
     pub volume: Option<Volume>,
-    /// One that was kept when its node was removed, for the next that is started here.
+    /// The volume retained from a removed node, for the next node that starts in this slot.
     pub kept: Option<Volume>,
-    /// Whether there shall be a process.
+    /// Whether a process should be running.
     pub on: bool,
-    /// Tells the running process to end.
+    /// Shuts down the running process.
     pub shutdown: Option<CancellationToken>,
-    /// How often a process was started here.
+    /// Number of times that a process was started in this slot.
     pub starts: u32,
 }
 
-/// What the cluster is wished to be.
+/// The desired state of the cluster.
 #[derive(Clone, Debug)]
 pub struct Wanted {
-    /// How many nodes there shall be: those in the first slots.
+    /// Desired number of nodes. They occupy the first slots.
     pub replicas: u32,
     /// Replication factor and quorums.
     pub quorums: Quorums,
@@ -88,73 +88,74 @@ pub struct Wanted {
 
 /// Shared by all hosts of a run.
 pub struct Shared {
-    /// What the seed has decided.
+    /// The parameters that the seed has determined.
     pub scenario: Scenario,
-    /// What happened.
+    /// The trace of all events.
     pub trace: Trace,
     /// UID of the cluster.
     pub cluster: Uuid,
     /// All sockets and links.
     pub network: Mutex<Network>,
-    /// Places for nodes.
+    /// The slots in which nodes can run.
     pub slots: Mutex<Vec<Slot>>,
-    /// How far each slot's wall clock is from the simulation's, in milliseconds.
+    /// Offset of each slot's wall clock from the simulated time, in milliseconds.
     skews_ms: Vec<AtomicI64>,
     highest_wall_ms: Vec<AtomicU64>,
-    /// What the operator has decided, as Kubernetes would keep it: the ring, and how many nodes run.
+    /// The operator's decisions, which Kubernetes would store: the ring and the number of nodes.
     pub processes: Mutex<Processes>,
-    /// What the operator is to bring about.
+    /// The operator's desired state.
     pub wanted: Mutex<Wanted>,
-    /// Whether the operator had nothing left to do when it last looked, and if not, what.
+    /// `Ok` if nothing was left to do in the operator's last reconcile, or else a description of the remaining work.
     pub settled: Mutex<Result<(), String>>,
-    /// When the operator last started a round in which every node answered and reached all its peers.
+    /// Start time of the last reconcile in which every node responded and reached all its peers.
     pub connected_at: Mutex<Duration>,
-    /// How far the run is.
+    /// The current phase.
     pub phase: Mutex<Phase>,
     /// All operations.
     pub history: Mutex<Vec<Op>>,
-    /// Commands of the clients that change counters, sets and hashes and write on conditions.
+    /// The read-modify-write commands: updates of counters, sets and hashes, and conditional writes.
     pub changes: Mutex<Vec<Changed>>,
-    /// What clients have asked for that look at what became of answered writes.
+    /// The history of the clients that check that acknowledged writes are not undone.
     pub answered: Mutex<answered::History>,
-    /// What their keys hold in the end.
+    /// The final contents of the keys in `changes`.
     pub held: Mutex<BTreeMap<Bytes, Held>>,
     /// Transactions over several hash slots.
     pub transactions: Mutex<Vec<Transaction>>,
     /// All events.
     pub oracle: Arc<Mutex<Oracle>>,
-    /// What the operator has heard to be copied: by which incarnation, which partition, since which epoch.
+    /// The partitions reported to the operator as copied: incarnation, partition and placement epoch.
     pub copied: Mutex<BTreeSet<(Uuid, u32, u64)>>,
     /// Slots that are to lose power in the next step.
     pub struck: Mutex<BTreeSet<usize>>,
-    /// Slots whose nodes a story has crashed, until it removes them from here.
+    /// Slots whose nodes a story has crashed. They stay down until the story removes them from this set.
     pub crashed: Mutex<BTreeSet<usize>>,
     /// An intent that a disk has stored since the last step: its hash slot and its home slot.
     pub new_intent: Arc<Mutex<Option<[u16; 2]>>>,
-    /// Volumes destroyed so far.
+    /// Number of volumes destroyed so far.
     pub disks_lost: AtomicU32,
     /// The last incarnation of each slot.
     incarnations: Mutex<BTreeMap<usize, Uuid>>,
-    /// What a strict read has not seen, unless it was just being collected: decided in the end.
+    /// Writes that a strict read has missed. Each is a violation unless it was being garbage-collected, which is decided at the
+    /// end of the run.
     pub unseen: Mutex<Vec<Unseen>>,
     findings: Mutex<Vec<Finding>>,
     rng: Mutex<StdRng>,
 }
 
-/// A write that a read has not seen.
+/// A write that a read has missed.
 pub struct Unseen {
-    /// Key of both.
+    /// The key of the write and the read.
     pub key: Bytes,
     /// Dots of the write.
     pub dots: Vec<Dot>,
-    /// When the read was answered.
+    /// When the read completed.
     pub at: Duration,
-    /// Both, for people.
+    /// A description of the write and the read.
     pub what: String,
 }
 
 impl Shared {
-    /// The beginning of a run.
+    /// Creates the initial state of a run.
     #[must_use]
     pub fn new(scenario: Scenario, talks: bool) -> Arc<Self> {
         let mut rng = stream(scenario.seed, 2);
@@ -193,19 +194,19 @@ impl Shared {
         })
     }
 
-    /// Writes down something that must not be.
+    /// Records a violation.
     pub fn find(&self, checker: &'static str, what: String) {
         self.trace.say(|| format!("FOUND by {checker}: {what}"));
         self.findings.lock().push(Finding { checker, what });
     }
 
-    /// What was found, in order.
+    /// Returns the violations, in the order in which they were found.
     #[must_use]
     pub fn findings(&self) -> Vec<Finding> {
         self.findings.lock().clone()
     }
 
-    /// The volume of a slot, made if it has none.
+    /// Returns the volume of a slot, creating one if necessary.
     pub fn volume(&self, slot: usize) -> Volume {
         if let Some(volume) = &self.slots.lock()[slot].volume {
             return volume.clone();
@@ -233,7 +234,8 @@ impl Shared {
         volume
     }
 
-    /// The volume that a node starts on here. One that was given up is emptied, under another incarnation.
+    /// Returns the volume on which a node starts in this slot. A retired volume is replaced by an empty one with a new
+    /// incarnation.
     pub fn volume_at_start(&self, slot: usize) -> Volume {
         {
             let mut slots = self.slots.lock();
@@ -250,7 +252,7 @@ impl Shared {
         self.volume(slot)
     }
 
-    /// The disk of a host, if it is that incarnation's.
+    /// Returns the disk of a host, if it belongs to this incarnation.
     #[must_use]
     pub fn disk_of(&self, host: usize, incarnation: Uuid) -> Option<Arc<Disk>> {
         let slots = self.slots.lock();
@@ -258,7 +260,7 @@ impl Shared {
         (volume.incarnation == incarnation).then(|| volume.disk.clone())
     }
 
-    /// A random number of the run's own stream.
+    /// Returns a random number from the run's own stream.
     pub fn random(&self) -> u128 {
         self.rng.lock().random()
     }
@@ -271,27 +273,27 @@ impl Shared {
         (WALL_AT_START_MS + elapsed).saturating_add_signed(skew)
     }
 
-    /// Sets the wall clock of a slot, so far from the right time.
+    /// Sets the offset of a slot's wall clock from the true time.
     pub fn set_skew_ms(&self, slot: usize, skew_ms: i64) {
         let before = self.wall_ms(slot);
         self.highest_wall_ms[slot].fetch_max(before, Ordering::Relaxed);
         self.skews_ms[slot].store(skew_ms, Ordering::Relaxed);
     }
 
-    /// The latest time that a slot's wall clock has ever shown before it was set.
+    /// Returns the highest time that a slot's wall clock showed before any of its jumps.
     #[must_use]
     pub fn highest_wall_ms(&self, slot: usize) -> u64 {
         self.highest_wall_ms[slot].load(Ordering::Relaxed)
     }
 
-    /// The operator's ring, ready for looking up.
+    /// Returns the operator's ring, indexed for lookups.
     #[must_use]
     pub fn view(&self) -> Option<RingView> {
         let ring = self.processes.lock().ring.clone();
         ring.and_then(|ring| RingView::new(*ring))
     }
 
-    /// The slot of the node that clients ask about a key if they know the ring.
+    /// Returns the slot of a key's first replica, to which ring-aware clients send their requests.
     #[must_use]
     pub fn first_holder(&self, key: &[u8]) -> Option<usize> {
         self.replicas_of(&self.view()?, slot(key)).first().copied().flatten()
@@ -311,31 +313,31 @@ impl Shared {
         placement.iter().flat_map(|placement| &placement.preference).map(slot_of).collect()
     }
 
-    /// Epoch of that ring; 0 before the first.
+    /// Returns the epoch of the operator's ring, or 0 before the first ring.
     #[must_use]
     pub fn epoch(&self) -> u64 {
         self.processes.lock().ring.as_ref().map_or(0, |ring| ring.epoch)
     }
 
-    /// Slots that shall have a node.
+    /// Returns the slots that should have a node.
     #[must_use]
     pub fn wanted_slots(&self) -> Vec<usize> {
         (0..self.wanted.lock().replicas as usize).collect()
     }
 
-    /// How far the run is.
+    /// Returns the current phase.
     #[must_use]
     pub fn phase(&self) -> Phase {
         *self.phase.lock()
     }
 
-    /// Goes on to the next phase.
+    /// Enters the next phase.
     pub fn enter(&self, phase: Phase) {
         *self.phase.lock() = phase;
         self.trace.say(|| format!("{phase:?}"));
     }
 
-    /// Writes down that an operation begins.
+    /// Records the start of an operation.
     pub fn begin(&self, make: impl FnOnce(OpId, Duration) -> Op) -> OpId {
         let mut history = self.history.lock();
         let id = OpId(u32::try_from(history.len()).unwrap_or(u32::MAX));
@@ -344,7 +346,7 @@ impl Shared {
         id
     }
 
-    /// For each volume, the contexts of the object and the hints that it has of a key, durably.
+    /// Returns, for each volume, the contexts of its durable object and hints for a key.
     #[must_use]
     pub fn seen_by_disks(&self, key: &[u8]) -> Vec<Vec<Context>> {
         let slots = self.slots.lock();
@@ -366,7 +368,7 @@ fn intent_in(change: &Change) -> Option<[u16; 2]> {
     Some([u16::from_be_bytes(*key.first_chunk()?), condition.home])
 }
 
-/// Tells the oracle what a disk is given.
+/// Reports a disk's committed changes to the oracle.
 fn hear(oracle: &Mutex<Oracle>, incarnation: u64, changes: &[Change]) {
     for change in changes {
         match change {

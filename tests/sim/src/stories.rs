@@ -1,6 +1,7 @@
-//! Directed runs: each story sets up a situation that random faults reach too rarely, and the usual checkers judge it.
+//! Stories are scripted runs. Each sets up a situation that random faults reach too rarely, and the usual checkers judge the
+//! result.
 //!
-//! Anti-entropy is off and hints are delivered late, so neither can make up for a copy that a ring change has lost.
+//! Anti-entropy is off and hints are delivered late, so neither can restore a copy that a ring change has lost.
 
 use crate::check;
 use crate::client::Client;
@@ -28,16 +29,16 @@ const A: usize = 0;
 const B: usize = 1;
 const C: usize = 2;
 const D: usize = 3;
-/// The faults of a story. Those of the nemesis have low numbers.
+/// Fault IDs for stories. The nemesis uses low numbers.
 pub(crate) const NETWORK_PARTITION: FaultId = FaultId::MAX;
 const OPERATOR_HELD: FaultId = FaultId::MAX - 1;
 pub(crate) const SLOW_LINKS: FaultId = FaultId::MAX - 2;
-/// Keys that are enough for every partition to have some, and for a copy to take several pages.
+/// Enough keys for every partition to have some, and enough for a copy to take several pages.
 const FEW_KEYS: usize = 64;
 const MANY_KEYS: usize = 400;
-/// Longest wait for a condition.
+/// Maximum wait for a condition.
 const WAIT_MAX: Duration = Duration::from_secs(60);
-/// Enough for the nodes to do all that a ring asks of them.
+/// Time for the nodes to finish all work that a ring requires.
 const WORK_TIME: Duration = Duration::from_secs(3);
 
 /// A script for the clients and the faults of a run.
@@ -45,7 +46,7 @@ const WORK_TIME: Duration = Duration::from_secs(3);
 pub enum Story {
     /// Three nodes join while one replica lacks all writes.
     StaleReplica,
-    /// Likewise, and a commit of copied data fails at each new node.
+    /// Three nodes join while one replica lacks all writes, and a commit of copied data fails at each new node.
     FailedCommitDuringCopy,
     /// Writes arrive after a new node has copied its partitions, and one old replica misses them.
     WriteDuringCopy,
@@ -53,7 +54,7 @@ pub enum Story {
     RetiringList,
     /// Two of three old replicas do not learn that new lists serve, and clients read from them.
     SilentOldList,
-    /// A node that stays and a node that leaves each have the only copy of a key of other nodes.
+    /// A remaining node and a leaving node each have the only copy of a key that belongs to other nodes.
     StrayCopies,
     /// A node returns on its old volume after its keys were deleted and their tombstones collected.
     ReturningVolume,
@@ -61,7 +62,7 @@ pub enum Story {
     WriteLostByCoordinator,
     /// A client writes with a context from before its key was deleted and collected.
     OldContext,
-    /// A forwarded write reaches one disk, and is repeated at a replica that has a later write.
+    /// A forwarded write reaches one disk, and is retried at a replica that has a later write.
     SupersededWrite,
     /// Transactions with different home slots lock the same slots in opposite orders.
     OppositeHomes,
@@ -77,7 +78,7 @@ pub enum Story {
     UnacknowledgedCommit,
     /// A leader with a read lease lacks its own intent, and does not learn of the commit.
     LeaderWithoutIntent,
-    /// Two slots have intents whose home is the other one.
+    /// Two slots each have an intent whose home is the other slot.
     MutualDoubt,
     /// An intent stays undecided while its home slot has many new ballots.
     OldIntent,
@@ -86,12 +87,12 @@ pub enum Story {
 }
 
 impl Story {
-    /// The cluster in which the story plays. The seed decides tokens, latencies, clock rates and the order of processes.
+    /// Returns the scenario for the story. The seed determines tokens, latencies, clock rates and the order of processes.
     #[must_use]
     pub fn scenario(self, seed: u64) -> Scenario {
         let nodes = match self {
             Self::StrayCopies | Self::ReturningVolume | Self::SupersededWrite => 4,
-            // Two preference lists have no node in common.
+            // Six nodes allow two disjoint preference lists.
             _ if self.is_about_transactions() => 6,
             _ => 3,
         };
@@ -125,7 +126,7 @@ impl Story {
         Scenario { request_timeout, replica_timeout, client_timeout: request_timeout * 2, ..scenario }
     }
 
-    /// Whether it is one of `atomic/stories.rs`, which are the last ones.
+    /// Whether the story is implemented in `atomic/stories.rs`. Those are the last variants.
     fn is_about_transactions(self) -> bool {
         self >= Self::OppositeHomes
     }
@@ -133,7 +134,7 @@ impl Story {
     /// Plays the story, and ends its faults.
     ///
     /// # Errors
-    /// When the situation that it is about did not arise.
+    /// Fails if the intended situation did not arise.
     pub async fn play(self, shared: &Arc<Shared>) -> Result<()> {
         let mut stage = Stage { shared: shared.clone(), client: Client::new(shared, 0) };
         sleep(WORK_TIME).await;
@@ -222,7 +223,7 @@ impl Stage {
         self.lift(OPERATOR_HELD);
         self.until("new lists serve", || self.ring_is(|ring| has_move(ring, Move::Retiring))).await?;
         sleep(WORK_TIME * 2).await;
-        // These writes fail where they still need the old list. Any that is acknowledged has to be read.
+        // These writes fail if they still need the old list. Every acknowledged one must be visible to the read.
         let shared = &self.shared;
         join_all(keys(FEW_KEYS).map(async |key| {
             let mut client = Client::new(shared, 0);
@@ -304,7 +305,7 @@ impl Stage {
     }
 }
 
-/// Their steps.
+/// Steps that the stories share.
 impl Stage {
     async fn write(&mut self, slot: usize, kind: Kind, key: &Bytes, given: Option<Context>) -> Result<()> {
         let outcome = self.client.request(slot, kind, key, given).await;
@@ -319,7 +320,7 @@ impl Stage {
         }
     }
 
-    /// Separates C from A and B for the rest of the story, and writes keys that it misses.
+    /// Partitions C from A and B for the rest of the story, and writes keys that C misses.
     async fn write_without_c(&mut self, count: usize) -> Result<()> {
         self.partition(&[C], &[A, B]);
         for key in keys(count) {
@@ -380,7 +381,7 @@ impl Stage {
         self.shared.network.lock().links.between(NETWORK_PARTITION, Effect::Cut, left, right);
     }
 
-    /// Waits until all nodes have a ring that meets the condition, and keeps the operator from publishing the next one.
+    /// Waits until all nodes have a ring that meets the condition, and then prevents the operator from publishing the next one.
     async fn hold_operator_at(&self, condition: impl Fn(&Ring) -> bool) -> Result<()> {
         let has_ring = |slot: usize| {
             let stored = self.shared.volume(slot).disk.synced(Space::Meta, RING_KEY);

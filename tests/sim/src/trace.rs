@@ -1,4 +1,4 @@
-//! What happened in a run, folded into one number: two runs of one seed are the same if their numbers are.
+//! Hashes all events of a run into one number. Two runs of a seed are identical if their hashes are.
 
 use parking_lot::Mutex;
 use std::cell::Cell;
@@ -7,8 +7,8 @@ use std::hash::Hasher;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The trace of a run: every byte that crossed the network, every commit to a disk, every fault and every answer to a
-/// client goes in, with its time and in its order.
+/// The trace of a run. It covers every byte sent over the network, every fault and every reply to a client, with their times and
+/// in order.
 pub struct Trace {
     state: Mutex<State>,
     talks: bool,
@@ -17,24 +17,24 @@ pub struct Trace {
 thread_local! {
     /// When the current step started.
     static STEP_START: Cell<Duration> = const { Cell::new(Duration::ZERO) };
-    /// That time by the clock of the process that is running, if one is.
+    /// The start of the current step by the clock of the running process, if any.
     static STEP_START_BY_PROCESS: Cell<Option<Instant>> = const { Cell::new(None) };
 }
 
 struct State {
-    // With fixed keys, unlike a HashMap's.
+    // Uses fixed keys, unlike the hasher of a `HashMap`.
     hasher: DefaultHasher,
     events: u64,
 }
 
 impl Trace {
-    /// An empty trace. One that `talks` also prints what is said to it.
+    /// Creates an empty trace. With `talks`, it also prints the messages passed to `say`.
     #[must_use]
     pub fn new(talks: bool) -> Self {
         Self { state: Mutex::new(State { hasher: DefaultHasher::new(), events: 0 }), talks }
     }
 
-    /// Takes note of something that happened now.
+    /// Records an event at the current time.
     pub fn note(&self, what: u8, who: u64, bytes: &[u8]) {
         let mut state = self.state.lock();
         state.events += 1;
@@ -44,7 +44,7 @@ impl Trace {
         state.hasher.write(bytes);
     }
 
-    /// Takes note of something that a person who follows the run wants to read.
+    /// Records a human-readable message, and prints it if the trace is verbose.
     pub fn say(&self, words: impl FnOnce() -> String) {
         let words = words();
         self.note(b's', 0, words.as_bytes());
@@ -53,7 +53,7 @@ impl Trace {
         }
     }
 
-    /// The number and how many events went into it.
+    /// Returns the hash and the number of events.
     #[must_use]
     pub fn digest(&self) -> (u64, u64) {
         let state = self.state.lock();
@@ -61,7 +61,7 @@ impl Trace {
     }
 }
 
-/// Simulated time since the beginning of the run.
+/// Simulated time since the start of the run.
 #[must_use]
 pub fn now() -> Duration {
     step_start() + STEP_START_BY_PROCESS.get().map_or(Duration::ZERO, |start| start.elapsed())
@@ -78,7 +78,8 @@ pub fn begin_step(start: Duration) {
     STEP_START.set(start);
 }
 
-/// Within a step, time follows the clock of the running process, which shows `start` at the start of the step. `None`: none is running.
+/// Makes time within a step follow the clock of the running process, which shows `start` at the start of the step. `None` means
+/// that no process is running.
 pub fn follow_clock(start: Option<Instant>) {
     STEP_START_BY_PROCESS.set(start);
 }

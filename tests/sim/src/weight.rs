@@ -1,4 +1,4 @@
-//! What an object weighs beside its values has a bound, however often nodes restart, slots change their leaders, and keys are written.
+//! Checks that an object's metadata stays bounded, however often nodes restart, slot leaders change and keys are written.
 
 use crate::check;
 use crate::host::NOTES_MAX;
@@ -12,16 +12,16 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
-/// Restarts of all nodes, and how far their clocks are set on at each: what is as old may be forgotten.
+/// Number of restarts of all nodes, and how far their clocks advance at each. Metadata of that age may be garbage-collected.
 const ROUNDS: i64 = 5;
 const ROUND_MS: i64 = 100 * 24 * 3_600_000;
-/// How often each node writes each key in a round.
+/// Number of times that each node writes each key in a round.
 const WRITES: usize = 2;
-/// Most that an object of a few bytes may take on a disk.
+/// Maximum stored size of an object with a value of a few bytes.
 const BYTES_MAX: usize = 1024;
 const SHRINKS_WITHIN: Duration = Duration::from_secs(60);
 
-/// Keys that are written, and by which commands.
+/// The keys, and the commands that write them.
 const COMMANDS: [(&str, &[&[&str]]); 4] = [
     ("weighed-value", &[&["SET", "weighed-value", "1"] as &[&str]; 10]),
     ("weighed-number", &[&["SET", "weighed-number", "1"], &["INCR", "weighed-number"]]),
@@ -29,7 +29,8 @@ const COMMANDS: [(&str, &[&[&str]]); 4] = [
     ("weighed-list", &[&["RPUSH", "weighed-list", "1"], &["LPOP", "weighed-list"]]),
 ];
 
-/// Restarts all nodes and writes, again and again. `rests`: waits until the cluster is at rest.
+/// Repeatedly restarts all nodes and writes, and then checks the size of the objects. `rests` waits until the cluster has
+/// settled.
 pub async fn has_a_bound(shared: &Arc<Shared>, rests: impl AsyncFn() -> bool) {
     let slots = shared.wanted_slots();
     for round in 1..=ROUNDS {
@@ -51,11 +52,11 @@ pub async fn has_a_bound(shared: &Arc<Shared>, rests: impl AsyncFn() -> bool) {
             }
         }
     }
-    // Restarts add to an object, and writes do not.
+    // Restarts add metadata to an object, but writes must not.
     if let Some(what) = heavy(shared, |encoded, _| encoded.len() > BYTES_MAX) {
         return shared.find("weight-has-a-bound", what);
     }
-    // What restarts have added goes, but for one note of each holder.
+    // The metadata from restarts must be collected, except for one version vector entry per replica.
     (0..SLOTS).for_each(|slot| shared.set_skew_ms(slot, (ROUNDS + 1) * ROUND_MS));
     let until = trace::now() + SHRINKS_WITHIN;
     let has_more_notes = |encoded: &Bytes, holders: usize| {
@@ -69,7 +70,7 @@ pub async fn has_a_bound(shared: &Arc<Shared>, rests: impl AsyncFn() -> bool) {
     }
 }
 
-/// Describes a copy that is too heavy for a key with so many holders.
+/// Describes the first copy that is too large. `is_too_heavy` gets the encoded object and the number of replicas.
 fn heavy(shared: &Shared, is_too_heavy: impl Fn(&Bytes, usize) -> bool) -> Option<String> {
     COMMANDS.iter().find_map(|(key, _)| {
         let copies = check::copies_of_holders(shared, key.as_bytes());

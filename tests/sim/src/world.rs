@@ -1,4 +1,4 @@
-//! A run: the hosts put together, stepped until everything is checked.
+//! A run: assembles the hosts, and steps the simulation until all checks are done.
 
 use crate::alone;
 use crate::answered;
@@ -21,44 +21,44 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-/// How long a cluster may take to come to rest after the last fault.
+/// Maximum time for a cluster to settle after the last fault.
 const REST_WITHIN: Duration = Duration::from_secs(90);
-/// How long rest must last to be believed: longer than it takes to notice that a peer is silent.
+/// How long the cluster must stay settled. This is longer than it takes to detect that a peer is down.
 const REST_LASTS: Duration = Duration::from_millis(2500);
 /// A run that has not ended by then is stuck.
 const RUN_MAX: Duration = Duration::from_secs(300);
-/// How often all acknowledged writes are looked for on the disks.
+/// Interval between checks that all acknowledged writes are on the disks.
 const DURABILITY_PAUSE: Duration = Duration::from_secs(2);
-/// How long the repairs that reads have set off may take.
+/// Time allowed for read repairs to finish.
 const REPAIR_TIME: Duration = Duration::from_secs(3);
 
-/// Clients that change counters, sets and hashes, and race for keys.
+/// Number of clients that update counters, sets and hashes, and compete with conditional writes.
 const CHANGING_CLIENTS: u64 = 3;
-/// Clients that look at what became of answered writes, in runs that have them.
+/// Number of clients that check that acknowledged writes are not undone, in runs that have them.
 const CLIENTS_LOOKING_BACK: u64 = 6;
-/// Clients that execute transactions over several hash slots, at the newest data level.
+/// Number of clients that execute transactions over several hash slots, at the newest data level.
 const ATOMIC_CLIENTS: u64 = 3;
-/// Their number in runs whose faults aim at them.
+/// Number of transaction clients in runs whose faults target transactions.
 const ATOMIC_CLIENTS_IN_FOCUS: u64 = 10;
-/// Number of the client that reads and writes after the faults.
+/// ID of the client that reads and writes after the faults.
 const CHECKING_CLIENT: u64 = 200;
 
 static PANICS: AtomicU32 = AtomicU32::new(0);
 
-/// What came of a run.
+/// The result of a run.
 #[derive(Clone, Debug)]
 pub struct Outcome {
     /// Trace hash.
     pub trace: u64,
     /// Events in the trace.
     pub events: u64,
-    /// What was found.
+    /// The violations found.
     pub findings: Vec<Finding>,
-    /// Operations asked for.
+    /// Operations sent.
     pub operations: usize,
     /// Writes acknowledged.
     pub acknowledged: usize,
-    /// Reads answered.
+    /// Successful reads.
     pub reads: usize,
     /// Transactions over several hash slots that were acknowledged.
     pub transactions: usize,
@@ -72,7 +72,7 @@ pub struct Outcome {
     pub faults: BTreeMap<Fault, u32>,
 }
 
-/// Runs a scenario. `talks`: tells on standard error what happens.
+/// Runs a scenario. With `talks`, prints the events to standard error.
 #[must_use]
 pub fn run(scenario: Scenario, talks: bool) -> Outcome {
     let shared = Shared::new(scenario, talks);
@@ -99,7 +99,7 @@ fn step_to_the_end(shared: &Arc<Shared>, nemesis: &mut Nemesis) -> anyhow::Resul
     Ok(())
 }
 
-/// Leads through the phases.
+/// Drives the run through its phases.
 async fn drive(shared: Arc<Shared>) -> anyhow::Result<()> {
     while shared.phase() == Phase::Start {
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -114,7 +114,7 @@ async fn drive(shared: Arc<Shared>) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Runs the clients while there are faults.
+/// Runs the clients during the chaos phase.
 async fn chaos(shared: &Arc<Shared>) -> anyhow::Result<()> {
     let mut clients: Vec<_> = (0..shared.scenario.clients as u64)
         .map(|number| tokio::task::spawn_local(Client::new(shared, number).work()))
@@ -164,7 +164,7 @@ async fn check_everything(shared: &Arc<Shared>) {
 
 async fn comes_to_rest(shared: &Arc<Shared>) -> bool {
     let until = trace::now() + REST_WITHIN;
-    // What the operator saw before the faults were over does not count.
+    // Discard the operator's observations from before the faults ended.
     *shared.settled.lock() = Err(String::from("not looked since"));
     let mut rests_since = None;
     loop {
@@ -183,7 +183,7 @@ async fn comes_to_rest(shared: &Arc<Shared>) -> bool {
     }
 }
 
-/// How much each slot's disk holds.
+/// Describes how many objects and hints each slot's disk stores.
 fn stored(shared: &Shared) -> String {
     let slots = shared.slots.lock();
     let each = slots.iter().enumerate().filter_map(|(slot, place)| {
@@ -194,7 +194,7 @@ fn stored(shared: &Shared) -> String {
     each.collect::<Vec<_>>().join("; ")
 }
 
-/// Has every node coordinate a write of a new key.
+/// Writes new keys through every node, and checks their timestamps.
 async fn write_by_everyone(shared: &Arc<Shared>) {
     let slots = shared.wanted_slots();
     let mut client = Client::new(shared, CHECKING_CLIENT);
@@ -209,7 +209,7 @@ async fn write_by_everyone(shared: &Arc<Shared>) {
     }
 }
 
-/// Reads every key from all its replicas, which repairs what differs.
+/// Reads every key from all its replicas, which triggers read repair.
 async fn read_everything(shared: &Arc<Shared>) {
     let keys: BTreeSet<Bytes> = shared.history.lock().iter().map(|op| op.key.clone()).collect();
     let slots = shared.wanted_slots();
@@ -241,7 +241,7 @@ fn outcome(shared: &Shared, simulated: Duration, faults: BTreeMap<Fault, u32>) -
     }
 }
 
-/// A task that panics ends alone; the run must hear of it all the same.
+/// Counts panics. A panic ends only its own task, but must fail the run.
 fn count_panics() {
     let before = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |info| {

@@ -1,11 +1,11 @@
-//! A seed is a run: the same seed gives the same run, bit for bit, and another seed another.
+//! The same seed reproduces a run bit for bit, and different seeds give different runs.
 
 #![allow(clippy::unwrap_used, reason = "tests may panic, in functions that tests share too")]
 
 use std::collections::BTreeSet;
 use std::process::Command;
 
-/// The line of figures that a run prints, trace hash included.
+/// Runs a seed and returns its summary line, which includes the trace hash.
 fn run(seed: u64) -> String {
     let program = env!("CARGO_BIN_EXE_annulus-sim");
     let output = Command::new(program).args(["one", "--seed", &seed.to_string()]).output().unwrap();
@@ -17,7 +17,7 @@ fn run(seed: u64) -> String {
 
 #[test]
 fn three_seeds_replay_bit_for_bit() {
-    // Any faults, broken links, and paused nodes.
+    // These seeds cover all faults, broken links, and paused nodes.
     let seeds = [1, 3, 5];
     let lines = seeds.map(run);
     for (seed, first) in seeds.into_iter().zip(&lines) {

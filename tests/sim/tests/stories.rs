@@ -1,4 +1,4 @@
-//! Every story plays to its end, and no checker finds anything.
+//! Every story runs to its end without a violation.
 
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
@@ -57,7 +57,7 @@ fn a_dot_is_not_reused_after_its_tombstone_is_collected() {
 }
 
 #[test]
-fn a_repeated_write_does_not_replace_a_later_one() {
+fn retried_write_does_not_overwrite_a_later_one() {
     play("superseded-write");
 }
 
@@ -67,7 +67,7 @@ fn transactions_that_lock_in_opposite_orders_do_not_deadlock() {
 }
 
 #[test]
-fn a_guess_is_never_taken_for_a_read() {
+fn undeclared_key_is_not_read_from_a_stale_copy() {
     play("stale-guess");
 }
 
@@ -92,7 +92,7 @@ fn a_commit_whose_acknowledgements_are_lost_is_not_repeated() {
 }
 
 #[test]
-fn a_leader_that_lacks_its_intent_does_not_read_by_its_lease() {
+fn leader_that_lacks_its_intent_does_not_serve_lease_reads() {
     play("leader-without-intent");
 }
 
@@ -107,6 +107,6 @@ fn a_commit_record_retains_the_outcome_of_an_old_intent() {
 }
 
 #[test]
-fn a_backup_has_whole_transactions() {
+fn backup_contains_only_whole_transactions() {
     play("backup-cut");
 }

@@ -1,4 +1,4 @@
-//! Whether what a read shows may still be there.
+//! Checks that no read returns a value that has been overwritten or deleted.
 
 use super::{Command, FLUSHED, History, Request, item_of, origin_of, parse, value_of};
 use crate::changes::Told;
@@ -10,12 +10,13 @@ use dynamo::object::Object;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Most requests that a finding tells of.
+/// Maximum number of requests listed in a finding.
 const REQUESTS_TOLD: usize = 6;
-/// Longest time that a write takes while one node is away, besides latencies: it waits for the word of a node that has died.
+/// Maximum duration of a write while one node is down, excluding latencies. The write may have to wait for the node that has
+/// failed.
 const WRITE_MAX: Duration = Duration::from_millis(500);
 
-/// Looks at a number that a read has shown which began at this time; 0: there was none.
+/// Checks the number returned by a read that started at `began`. 0 means that the key did not exist.
 pub fn number(shared: &Shared, key: &Bytes, shown: u64, began: Duration) {
     let mut history = shared.answered.lock();
     if let Some(set) = origin_of(shown).and_then(|origin| history.requests.get_mut(origin)) {
@@ -34,14 +35,14 @@ pub fn number(shared: &Shared, key: &Bytes, shown: u64, began: Duration) {
     }
 }
 
-/// While one node alone is away, the others soon answer a write that needs no transaction.
+/// Checks that, while a single node is down, the other nodes acknowledge a plain write promptly.
 pub fn in_time(shared: &Shared, slot: usize, request: &Request) {
     let scenario = &shared.scenario;
     let is_plain = request.key.starts_with(b"value") && matches!(request.command, Command::Set | Command::Delete);
     if !is_plain || scenario.victim.is_none_or(|victim| victim == slot) {
         return;
     }
-    // A connection, and what nodes tell each other before and after they have waited.
+    // Allow for connecting, and for the messages that nodes exchange before and after the wait.
     let most = WRITE_MAX + scenario.latency_max * 10 + scenario.tick * 10 + scenario.commit_time * 4;
     let took = request.ended.unwrap_or_default().saturating_sub(request.began);
     if took > most {
@@ -50,7 +51,7 @@ pub fn in_time(shared: &Shared, slot: usize, request: &Request) {
     }
 }
 
-/// Looks at the items of a queue that a read has shown, with the times when it began and ended.
+/// Checks the queue items returned by a read. `times` are the start and the end of the read.
 pub fn queue(shared: &Shared, key: &Bytes, items: &[Bytes], times: (Duration, Duration)) {
     let history = shared.answered.lock();
     let requests = of_key(&history.requests, key);
@@ -63,14 +64,14 @@ pub fn queue(shared: &Shared, key: &Bytes, items: &[Bytes], times: (Duration, Du
     }
 }
 
-/// Looks at what all lists hold in the end.
+/// Checks the final contents of all lists.
 pub fn at_the_end(shared: &Shared) {
     if let Some(what) = misplaced_item(&shared.answered.lock()) {
         shared.find("in-one-list", what);
     }
 }
 
-/// An item that is not in one list alone, as far as the lists have been read.
+/// Describes a pushed item that is missing, duplicated or wrongly present in the lists read so far.
 pub(super) fn misplaced_item(history: &History) -> Option<String> {
     let mut places: BTreeMap<&Bytes, Vec<&Bytes>> = BTreeMap::new();
     for (key, items) in &history.lists {
@@ -116,7 +117,7 @@ fn of_key<'a>(requests: &'a [Request], key: &Bytes) -> Vec<(usize, &'a Request)>
     requests.iter().enumerate().filter(|(_, request)| is_of(request)).collect()
 }
 
-/// Why a number cannot be there although nothing has replaced it: it was counted on from one that was there before everything was deleted.
+/// Describes the violation if a number derives from a `SET` that a later `FLUSHDB` has deleted.
 fn outlived(requests: &[(usize, &Request)], shown: u64, began: Duration) -> Option<String> {
     let &(number, set) = requests.iter().rfind(|(number, request)| {
         request.command == Command::Set && (value_of(*number)..value_of(number + 1)).contains(&shown)
@@ -127,8 +128,9 @@ fn outlived(requests: &[(usize, &Request)], shown: u64, began: Duration) -> Opti
     Some(format!("{} was deleted by {}", describe(number, set), describe(flush, flushed)))
 }
 
-/// Why a number is stale, if its key is linearizable. The `SET` that it comes from had taken effect before another plain write started,
-/// or an `INCR` has counted on from it; and that other command had taken effect before the read started.
+/// Describes the violation if a number is stale, assuming that its key is linearizable. It is stale if its `SET` took effect
+/// before another plain write started, or an `INCR` has since incremented it, and that other command took effect before the read
+/// started.
 fn superseded(requests: &[(usize, &Request)], shown: u64, began: Duration) -> Option<String> {
     let origin = origin_of(shown)?;
     let &(_, set) = requests.iter().find(|(number, _)| *number == origin)?;
@@ -145,10 +147,10 @@ fn superseded(requests: &[(usize, &Request)], shown: u64, began: Duration) -> Op
     Some(format!("{set}, first shown at {first_shown:?}, was superseded by {later}"))
 }
 
-/// Why a number cannot be there when a read begins: all writes that may have left it were answered before others began that were
-/// answered, too.
+/// Describes the violation if a number was overwritten before the read started: every write that could have produced it was
+/// followed by another acknowledged write.
 fn returned(requests: &[(usize, &Request)], shown: u64, began: Duration) -> Option<String> {
-    // What the key held before anything was written.
+    // The key's initial state counts as a write of 0.
     let mut ends: Vec<Option<Duration>> = if shown == 0 { vec![Some(Duration::ZERO)] } else { Vec::new() };
     let left_it = |&&(number, request): &&(usize, &Request)| match (&request.command, &request.told) {
         (_, Told::NotDone) => false,
@@ -215,7 +217,7 @@ fn describe(number: usize, request: &Request) -> String {
 mod tests {
     use super::*;
 
-    /// Requests that follow each other, a second each from the first second on, with their answers.
+    /// Builds sequential requests with the given replies, one per second, starting at second 1.
     fn after_each_other(all: &[(Command, Option<String>)]) -> Vec<Request> {
         let request = |(at, (command, answer)): (u64, &(Command, Option<String>))| Request {
             key: Bytes::from_static(b"k"),
@@ -233,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_last_answered_write_is_shown() {
+    fn read_must_return_last_acknowledged_write() {
         let second = value_of(1);
         let requests = after_each_other(&[
             (Command::Set, answer("1")),
@@ -257,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_takes_effect_once_however_late_it_is_acknowledged() {
+    fn write_takes_effect_once_even_if_acknowledged_late() {
         let first = value_of(0);
         let is_stale = |later: (Command, Option<String>), shown_at: Option<u64>, shown| {
             let mut requests = after_each_other(&[(Command::Set, answer("1")), later]);
@@ -274,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_do_not_go_back_while_a_write_is_in_flight() {
+    fn reads_are_monotonic_while_a_write_is_in_flight() {
         let mut requests = after_each_other(&[(Command::Set, answer("1")), (Command::Set, None)]);
         requests[1].shown = Some(Duration::from_secs(3));
         let requests: Vec<_> = requests.iter().enumerate().collect();
@@ -283,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_outlives_a_flush() {
+    fn value_from_before_a_flush_is_a_violation() {
         let counted_on = Some((value_of(0) + 1).to_string());
         let mut requests = after_each_other(&[
             (Command::Set, answer("1")),
@@ -291,7 +293,7 @@ mod tests {
             (Command::Increment, counted_on),
             (Command::Set, answer("1")),
         ]);
-        // While everything was deleted.
+        // The increment is concurrent with the flush.
         requests[2].began = Duration::from_millis(2500);
         let requests: Vec<_> = requests.iter().enumerate().collect();
         let outlives = |number: usize, shown, second| {
@@ -302,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn an_item_is_nowhere_after_a_flush() {
+    fn flushed_item_must_be_in_no_list() {
         let push = || (Command::Push, answer("1"));
         let mut requests = after_each_other(&[push(), (Command::Flush, answer("OK")), push()]);
         requests.iter_mut().for_each(|request| request.key = Bytes::from_static(b"flushed-jobs"));
@@ -316,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn an_item_is_in_its_queue_until_it_is_taken() {
+    fn item_must_stay_in_its_queue_until_moved() {
         let moved = item_of(0);
         let moved = std::str::from_utf8(&moved).ok();
         let requests = after_each_other(&[

@@ -1,4 +1,4 @@
-//! Clients that write one after the other through any node, and look at once at what is there.
+//! Clients that write sequentially through random nodes, and immediately read the result.
 
 use super::{Command, FLUSHED, Request, check, item_of, parse, value_of};
 use crate::changes::Told;
@@ -14,9 +14,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Until what was left half way has arrived.
+/// Maximum wait for interrupted moves between hash slots to complete.
 const MOVED_MAX: Duration = Duration::from_secs(30);
-/// With one faulty node at a time, a client that waits for longer is replaced. Otherwise all would soon be waiting for that node.
+/// With one faulty node at a time, a client that waits longer than this is replaced by a new one. Otherwise all clients would
+/// soon be waiting for the faulty node.
 const REPLACED_AFTER: Duration = Duration::from_millis(250);
 
 /// One client, with its connections.
@@ -24,12 +25,12 @@ pub struct Client {
     shared: Arc<Shared>,
     rng: StdRng,
     connections: Connections,
-    /// The same to the database that is flushed.
+    /// Connections to the database that is flushed.
     elsewhere: Connections,
 }
 
 impl Client {
-    /// The client with this number.
+    /// Creates the client with this number.
     #[must_use]
     pub fn new(shared: &Arc<Shared>, number: u64) -> Self {
         Self {
@@ -40,7 +41,7 @@ impl Client {
         }
     }
 
-    /// Works until the chaos is over.
+    /// Sends requests until the chaos phase ends.
     pub async fn work(mut self) {
         let shared = self.shared.clone();
         let replaced_after = if shared.scenario.one_at_a_time { REPLACED_AFTER } else { Duration::MAX };
@@ -71,7 +72,7 @@ impl Client {
         Self::new(&self.shared, self.rng.random::<u32>().into())
     }
 
-    /// A new client that has waited for up to the duration of a write, and the node that it asks.
+    /// Returns a new client and the node that it should use, after a random delay of up to the duration of a write.
     fn racer(&mut self) -> impl Future<Output = (Self, usize)> + use<> {
         let scenario = &self.shared.scenario;
         let delay = ((scenario.tick + scenario.commit_time) * 3).mul_f64(self.rng.random::<f64>());
@@ -119,7 +120,7 @@ impl Client {
             return self.step_elsewhere(slot).await;
         }
         let which = self.rng.random_range(0..4);
-        // Of these, no transaction ever writes the first.
+        // No transaction ever writes a `value` key.
         let number = Bytes::from(format!("{}-{which}", pick(&mut self.rng, &["value", "number"])));
         let queue = Bytes::from(format!("jobs-{}", which % 2));
         let (key, command) = match self.rng.random_range(0..100) {
@@ -140,7 +141,7 @@ impl Client {
         };
         let is_number = matches!(command, Command::Set | Command::Delete | Command::Increment);
         let first = self.shared.first_holder(&key).filter(|_| is_number && self.shared.scenario.knows_ring);
-        // That one reads the key alone, if it has a lease, while others write.
+        // The first replica serves reads locally if it has a read lease, while other nodes coordinate writes.
         if let Some(first) = first {
             self.read_number(first, &key).await;
         }
@@ -170,12 +171,12 @@ impl Client {
         self.write(slot, key, command).await;
     }
 
-    /// Sends a command that is about a key.
+    /// Sends a command to the database that contains `key`.
     async fn call(&mut self, slot: usize, key: &Bytes, words: &[&[u8]]) -> Option<Reply> {
         if !key.starts_with(FLUSHED.as_bytes()) {
             return self.connections.call(slot, words).await;
         }
-        // A connection that has answered is the next one to be used, or there is no answer.
+        // If `SELECT` succeeds, the next call reuses its connection. Otherwise the command is not sent.
         let Reply::Line(_) = self.elsewhere.call(slot, &[b"SELECT", b"1"]).await? else {
             return None;
         };
@@ -218,7 +219,7 @@ impl Client {
         check::in_time(&self.shared, slot, &request);
         self.shared.trace.note(b'a', id as u64, format!("{request:?}").as_bytes());
         if let (Command::Increment, Told::Done(answer)) = (&request.command, &request.told) {
-            // It has read, too.
+            // An increment also reads the previous value.
             let before = parse(answer).and_then(|answer| answer.checked_sub(1));
             before.into_iter().for_each(|before| check::number(&self.shared, &key, before, began));
         }
@@ -255,7 +256,8 @@ impl Client {
     }
 }
 
-/// The name under which a request takes a whole list. It is in the same database, and every other in the same hash slot.
+/// Returns the name to which a request renames a list. It is in the same database and, for every other request, in the same hash
+/// slot.
 fn taken_by(key: &Bytes, request: usize) -> Bytes {
     let database = if key.starts_with(FLUSHED.as_bytes()) { FLUSHED } else { "" };
     let key = String::from_utf8_lossy(key);
@@ -271,8 +273,8 @@ fn is_list(key: &Bytes) -> bool {
     ["jobs", "taken", "moved"].iter().any(|name| key.contains(name))
 }
 
-/// Reads every key from all its replicas, when everything is at rest. Again if items are missing: a node that ended may have left
-/// them on their way to another hash slot.
+/// Reads every key from all its replicas, once the cluster has settled. Retries while items are missing, because a crashed node
+/// may have left them in transit to another hash slot.
 pub async fn read_everything(shared: &Arc<Shared>) {
     let until = trace::now() + MOVED_MAX;
     loop {

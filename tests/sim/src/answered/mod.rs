@@ -1,8 +1,8 @@
-//! An answered write stays answered: clients that write values plainly, change and delete them, and move lists to other hash
-//! slots, while nodes stand still and what was sent to them arrives late.
+//! Checks that acknowledged writes are never undone. Clients set, increment and delete values, and move lists to other hash
+//! slots, while nodes are paused and receive their messages late.
 //!
-//! The model knows only when each command began and was answered. So it notices what a checker of durability takes for granted:
-//! a write that was carried out again, and so stands above a later one.
+//! The model knows only when each command was sent and acknowledged. It therefore detects a fault that a durability checker
+//! misses: a write that is executed again and overwrites a later one.
 
 mod check;
 mod client;
@@ -15,56 +15,56 @@ use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// A command that writes.
+/// A write command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
-    /// `SET` to the request's own number.
+    /// `SET` to a value derived from the request's number.
     Set,
     /// `DEL`
     Delete,
     /// `INCR`
     Increment,
-    /// `RPUSH` of the request's own number.
+    /// `RPUSH` of an item derived from the request's number.
     Push,
-    /// `RENAME` of a list to a name that is new.
+    /// `RENAME` of a list to a new name.
     Rename,
     /// `LMOVE` of the first item to another list.
     Move,
-    /// `FLUSHDB` of the database in which some numbers are.
+    /// `FLUSHDB` of the separate database that contains some of the keys.
     Flush,
 }
 
-/// Numbers that begin so are in a database of their own.
+/// Keys with this prefix are in a separate database, which clients flush.
 const FLUSHED: &str = "flushed";
 
 /// One request of a client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Request {
-    /// The key that it writes; of two, the one that it takes from.
+    /// The key that it writes. For a command with two keys, the source.
     pub key: Bytes,
-    /// What it does.
+    /// The command.
     pub command: Command,
     /// When it was sent.
     pub began: Duration,
-    /// When it was answered.
+    /// When it completed.
     pub ended: Option<Duration>,
-    /// The answer.
+    /// Its outcome.
     pub told: Told,
-    /// When a reply first showed the value that this `SET` has written, or one that was counted on from it.
+    /// When a reply first contained the value of this `SET`, or an increment of that value.
     pub shown: Option<Duration>,
 }
 
-/// What clients have asked for, and what lists held in the end.
+/// The clients' requests, and the final contents of the lists.
 #[derive(Default)]
 pub struct History {
-    /// All requests that write, in the order in which they began.
+    /// All write requests, in the order in which they were sent.
     pub requests: Vec<Request>,
-    /// By key.
+    /// The final items of each list, by key.
     pub lists: BTreeMap<Bytes, Vec<Bytes>>,
 }
 
 impl Request {
-    /// Whether it was answered before this time.
+    /// Whether it was acknowledged before this time.
     fn answered_before(&self, time: Duration) -> bool {
         matches!(self.told, Told::Done(_)) && self.ended.is_some_and(|ended| ended < time)
     }
@@ -76,19 +76,19 @@ impl Request {
     }
 }
 
-/// Whether a key, as it is stored, is of the database that clients flush.
+/// Whether a stored key belongs to the database that clients flush.
 #[must_use]
 pub fn is_flushed(stored: &[u8]) -> bool {
     stored.windows(FLUSHED.len()).any(|part| part == FLUSHED.as_bytes())
 }
 
-/// What `SET` writes. `INCR` leaves the request's number in it.
+/// Returns the value that a request's `SET` writes. The request's number is in the high bits, so that `INCR` preserves it.
 #[must_use]
 pub fn value_of(request: usize) -> u64 {
     (request as u64 + 1) << 20
 }
 
-/// The request whose `SET` a number comes from. `None`: it was counted on from nothing.
+/// Returns the request whose `SET` a number derives from. `None` if the number was incremented from a missing key.
 fn origin_of(number: u64) -> Option<usize> {
     usize::try_from(number >> 20).ok()?.checked_sub(1)
 }

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 /// How long clients use the same group of keys. New keys are in slots that have no ballot yet.
 const GROUP_TIME: Duration = Duration::from_secs(4);
-/// How often a transaction is sent after the faults have ended, and the pause in between.
+/// Maximum number of attempts for a transaction after the faults have ended, and the delay between them.
 const ATTEMPTS_MAX: usize = 10;
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// Size of the elements of the one list in a group that grows to several pages.
@@ -44,14 +44,14 @@ pub struct Client {
 }
 
 impl Client {
-    /// The client with this number.
+    /// Creates the client with this number.
     #[must_use]
     pub fn new(shared: &Arc<Shared>, number: u64) -> Self {
         let rng = stream(shared.scenario.seed, 3000 + number);
         Self { rng, connections: Connections::new(shared), shared: shared.clone() }
     }
 
-    /// Works until the chaos is over.
+    /// Sends transactions until the chaos phase ends.
     pub async fn work(mut self) {
         while self.shared.phase() == Phase::Chaos {
             let node = *pick(&mut self.rng, &self.shared.wanted_slots());
@@ -133,7 +133,7 @@ impl Client {
         outcome
     }
 
-    /// Stores the results of the steps. Errors mean what `docs/redis.md` says.
+    /// Records the results of the steps, and returns the outcome. Errors are classified as in `docs/redis.md`.
     fn record(&self, transaction: &mut Transaction, reply: Option<Reply>) -> Outcome {
         let replies = match reply {
             Some(Reply::Bulk(None)) if transaction.form == Form::Watch => return Outcome::Aborted,
@@ -161,7 +161,8 @@ impl Client {
         self.connections.pipeline(node, &commands).await?.pop()
     }
 
-    /// Executes the reads before `MULTI`, and sets accounts to what it has computed. Returns a reply as `EXEC` of all steps would.
+    /// Executes the reads before `MULTI`, and sets the accounts to balances computed from them. Returns the reply that an `EXEC`
+    /// of all steps would have.
     async fn watch_and_exec(&mut self, node: usize, transaction: &mut Transaction) -> Option<Reply> {
         let is_read = |step: &Step| matches!(step, Step::Read { .. } | Step::Balance { .. });
         transaction.steps.sort_by_key(|step| !is_read(step));
@@ -179,7 +180,7 @@ impl Client {
             let balance = number(balance)? + write[2].parse::<i64>().ok()?;
             *write = words(["SET", &write[1], &balance.to_string()]);
         }
-        // What was read has to be current when the transaction commits.
+        // The values read must still be current when the transaction commits.
         transaction.start = trace::now();
         Some(match self.exec(node, writes).await? {
             reply @ (Reply::Array(_) | Reply::Mixed(_)) => Reply::Mixed([replies, reply.into_elements()].concat()),
@@ -187,14 +188,14 @@ impl Client {
         })
     }
 
-    /// Watches the keys of some reads, and executes these one by one. `None`: a command has failed.
+    /// Watches the keys of `reads`, and executes the reads one by one. Returns `None` if a command fails.
     async fn watch_and_read(&mut self, node: usize, reads: Vec<Command>) -> Option<Vec<Reply>> {
         if reads.is_empty() {
             return Some(Vec::new());
         }
         let keys = reads.iter().map(|read| read[1].clone());
         let mut commands = vec![words(["WATCH"]).into_iter().chain(keys).collect()];
-        // Where a plain read may be stale, a script reads instead.
+        // If plain reads may be stale, read through a script instead.
         let is_fresh = self.shared.scenario.reads_are_fresh();
         commands.extend(reads.into_iter().map(|read| if is_fresh { read } else { script(vec![read], 1) }));
         let replies = self.connections.pipeline(node, &commands).await?;
@@ -235,8 +236,8 @@ impl Client {
     }
 }
 
-/// Once the ring is at rest: two clients write all keys of each group at once, in opposite orders. Then the keys are read, and the
-/// history is checked.
+/// After the ring has settled, has two clients write all keys of each group concurrently, in opposite orders. Then reads the keys
+/// and checks the history.
 pub async fn finish(shared: &Arc<Shared>) {
     let groups: BTreeSet<u64> = shared.transactions.lock().iter().map(|each| each.group).collect();
     let nodes = shared.wanted_slots();
@@ -299,7 +300,7 @@ fn script(commands: Vec<Command>, declared: usize) -> Command {
     eval
 }
 
-/// A step with its result. `None`: its command has no such reply.
+/// Returns the step with its result, or `None` if the reply is invalid for its command.
 fn with_result(step: &Step, reply: &Reply) -> Option<Step> {
     let id = |element: &Bytes| std::str::from_utf8(element).ok()?.trim_end().parse::<Id>().ok();
     Some(match (step, reply) {

@@ -1,7 +1,7 @@
-//! Transactions over several hash slots: list appends and bank transfers, which have to be strictly serializable.
+//! Transactions over several hash slots: list appends and bank transfers, which must be strictly serializable.
 //!
-//! A transaction appends its own number to lists, so a list tells the order of its writes. Each transaction uses the keys of one
-//! *group*, and a new group starts every few seconds. Groups share slots but no keys, so each can be checked by itself.
+//! A transaction appends its own number to lists, so each list records the order of its writes. Each transaction uses the keys of
+//! one *group*, and a new group starts every few seconds. Groups share slots but no keys, so each can be checked independently.
 
 mod check;
 mod client;

@@ -1,7 +1,7 @@
 //! Stories in which a transaction over several hash slots is interrupted at one exact step.
 //!
-//! A story watches the disks to learn how far a transaction is. It slows a leader's messages down first, so that they are still in flight
-//! when the leader's own disk has a batch, and can be dropped.
+//! A story watches the disks to track a transaction's progress. It first delays the leader's messages, so that they are still in
+//! flight when the leader's own disk has a batch, and can then be dropped.
 
 use super::client::{append, key, read};
 use super::{Client, Form, Outcome, Step};
@@ -31,9 +31,9 @@ const FAR: usize = 2;
 const FAR_TOO: usize = 3;
 /// Long enough to intercept a message, and short enough for the first timeout of a lock request.
 const SLOW: Duration = ms(40);
-/// Enough for nodes to notice a fault, or its end.
+/// Time for nodes to detect a fault, or its end.
 const SETTLE_TIME: Duration = ms(1500);
-/// How many groups are searched for one whose lists are placed as a story needs them.
+/// Maximum number of groups to search for one whose lists have the placement that a story needs.
 const GROUPS_MAX: u64 = 1_000_000;
 
 /// A new group of keys, and the nodes that store its lists.
@@ -43,7 +43,7 @@ struct Scene<'a> {
     group: u64,
     /// The replicas of [`HOME`] and [`NEAR`], the leader first.
     home: [usize; 3],
-    /// Those of [`FAR`] and [`FAR_TOO`].
+    /// The replicas of [`FAR`] and [`FAR_TOO`], the leader first.
     far: [usize; 3],
 }
 
@@ -111,7 +111,8 @@ impl Stage {
             join!(scene.script(home[0], &steps), interrupt).1?;
             scene.end().await;
         }
-        // A replica is down while its intent is aborted. The first message that it gets afterwards names the batch that has replaced it.
+        // A replica is down while its intent is aborted. The first message that it receives afterwards names the batch that
+        // replaced the intent.
         let scene @ Scene { home, far, .. } = Scene::with_ballots(self).await?;
         scene.slow_down(&far[..1], &home, SLOW);
         let interrupt = async {
@@ -121,7 +122,7 @@ impl Stage {
         };
         let steps = [append(HOME), append(FAR)];
         join!(scene.script(home[0], &steps), interrupt).1?;
-        // Requests wait for a peer that was lost only just now.
+        // Requests would still wait for a peer that has only just gone down.
         sleep(SETTLE_TIME).await;
         scene.start(far[2]);
         sleep(SETTLE_TIME).await;
@@ -203,7 +204,8 @@ impl Stage {
         let write = async |node, list| scene.commit_within(ms(4000), node, &[append(list)]).await;
         join!(write(home[0], HOME), write(far[0], FAR));
         scene.end().await;
-        // One leader reports an abort, and fails before it has resolved its own intent. Then the replica returns that has the commit.
+        // One leader reports an abort, and fails before it has resolved its own intent. Then the replica that has the commit
+        // returns.
         let scene @ Scene { home, far, .. } = Scene::in_mutual_doubt(self).await?;
         let restart = async {
             sleep(SETTLE_TIME).await;
@@ -225,7 +227,7 @@ impl Stage {
         let interrupt = async {
             scene.until_undecided(home[0], HOME).await?;
             self.partition(&home[..1], &far);
-            // A round trip takes too long for a new ballot, but not for a collection.
+            // Round trips are too slow for a new ballot, but fast enough for garbage collection.
             scene.slow_down(&far, &far, ms(250));
             anyhow::Ok(())
         };
@@ -284,7 +286,7 @@ impl Stage {
     }
 }
 
-/// Situations that stories start from.
+/// Initial states for the stories.
 impl<'a> Scene<'a> {
     fn new(stage: &'a Stage) -> Result<Self> {
         let (shared, view) = (&stage.shared, stage.shared.view().context("no ring")?);
@@ -308,7 +310,7 @@ impl<'a> Scene<'a> {
         (first..first + GROUPS_MAX).find_map(place).context("the ring has no two disjoint preference lists")
     }
 
-    /// Each slot has a ballot in force, and all its replicas have the same data.
+    /// Returns a scene in which each slot has an established ballot, and all its replicas have the same data.
     async fn with_ballots(stage: &'a Stage) -> Result<Self> {
         let scene = Self::new(stage)?;
         scene.commit(scene.home[0], &[HOME, NEAR, FAR, FAR_TOO].map(append)).await?;
@@ -316,8 +318,9 @@ impl<'a> Scene<'a> {
         Ok(scene)
     }
 
-    /// All replicas of [`HOME`] have an intent whose home slot is that of [`FAR`]. Of its replicas, only the first is up. That has an
-    /// older intent whose home slot is that of [`HOME`]. The second has the commit of the newer one.
+    /// Returns a scene in which all replicas of [`HOME`] have an intent whose home slot is that of [`FAR`]. Only the first
+    /// replica of [`FAR`] is up, and it has an older intent whose home slot is that of [`HOME`]. The second replica has the
+    /// commit of the newer intent.
     async fn in_mutual_doubt(stage: &'a Stage) -> Result<Self> {
         let scene @ Self { home, far, .. } = Self::with_ballots(stage).await?;
         scene.slow_down(&far, &far, ms(30));
@@ -362,12 +365,13 @@ impl Scene<'_> {
         self.send(node, Form::Script { declared: 1 }, steps).await
     }
 
-    /// Likewise, but it declares two keys. So the leader reads the home slot from a quorum, and is the first to accept the commit.
+    /// Sends a script that declares two keys, so that the leader reads the home slot from a quorum and is the first to accept the
+    /// commit.
     async fn declared_script(self, node: usize, steps: &[Step]) -> Outcome {
         self.send(node, Form::Script { declared: 2 }, steps).await
     }
 
-    /// Sends a script once, which has to commit.
+    /// Sends a script once, and fails unless it commits.
     async fn commit(self, node: usize, steps: &[Step]) -> Result<()> {
         let outcome = self.script(node, steps).await;
         ensure!(outcome == Outcome::Committed, "{steps:?} at {}: {outcome:?}", name(node));
@@ -430,7 +434,7 @@ impl Scene<'_> {
 
 /// The steps of a backup's cut, as in `backup/src/cut.rs`.
 impl Scene<'_> {
-    /// Takes a cut and checks it. The replicas of [`FAR`] take their snapshots later than the others, by `gap`.
+    /// Takes a cut and checks it. The replicas of [`FAR`] take their snapshots `gap` later than the others.
     async fn cut(self, gap: Duration) -> Result<()> {
         let all = [self.home, self.far].concat();
         self.cut_step(&all, CutStep::Pause).await?;

@@ -1,4 +1,4 @@
-//! The checker against known anomalies, and against a search of all orders.
+//! Tests the checker against known anomalies, and against an exhaustive search of all orders.
 
 use super::check::check;
 use super::{Form, Id, LISTS, Outcome, Step, Transaction};
@@ -127,7 +127,7 @@ fn random_history(rng: &mut StdRng) -> Vec<Transaction> {
     history
 }
 
-/// Whether the transactions can follow each other in some order, by trying all.
+/// Whether the transactions have a valid serial order, by exhaustive search.
 fn has_an_order(left: &[&Transaction], lists: &[Vec<Id>; LISTS]) -> bool {
     let acknowledged = || left.iter().filter(|each| each.outcome == Outcome::Committed);
     let may_be_next = |next: &&Transaction| {

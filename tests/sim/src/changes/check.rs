@@ -1,4 +1,4 @@
-//! Whether what a key holds can have come of the commands that were sent and answered.
+//! Checks that the contents of each key are consistent with the commands that were sent and their replies.
 
 use super::{Change, Command, Held, Told, order};
 use crate::shared::Shared;
@@ -6,10 +6,10 @@ use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// Most commands of which each may count or not; beyond that there are too many sums to look through.
+/// Maximum number of increments with an unknown outcome. With more, there are too many possible sums to search.
 const FREE_MAX: usize = 26;
 
-/// Looks at what a read has shown that began at this time. Fresh reads see what was acknowledged before.
+/// Checks the result of a read that started at `began`. A fresh read must see all writes acknowledged before then.
 pub fn read(shared: &Shared, key: &Bytes, held: &Held, began: Duration) {
     if !shared.scenario.reads_are_fresh() {
         return;
@@ -32,8 +32,8 @@ pub fn read(shared: &Shared, key: &Bytes, held: &Held, began: Duration) {
     }
 }
 
-/// Looks at what a transaction that began at this time has found at two keys between which something is moved: never half of a
-/// move, and all that was acknowledged before. Fallbacks do not count for transactions.
+/// Checks the balances that a transaction, started at `began`, read from the two keys of a transfer. It must see no partial
+/// transfer, and all previously acknowledged ones. This holds even with sloppy quorums, because transactions use no fallbacks.
 pub fn balance(shared: &Shared, key: &Bytes, both: &[Bytes], began: Duration) {
     let number = |text: &Bytes| std::str::from_utf8(text).ok()?.parse::<i64>().ok();
     let numbers: Vec<Option<i64>> = both.iter().map(number).collect();
@@ -51,7 +51,7 @@ pub fn balance(shared: &Shared, key: &Bytes, both: &[Bytes], began: Duration) {
     }
 }
 
-/// Looks at what every key holds in the end.
+/// Checks the final contents of every key.
 pub fn at_the_end(shared: &Shared) {
     let (changes, held) = (shared.changes.lock().clone(), shared.held.lock().clone());
     let mut undecided = 0;
@@ -86,7 +86,7 @@ pub fn at_the_end(shared: &Shared) {
 }
 
 impl Held {
-    /// Names of the members or fields that are there.
+    /// Returns the names of the members or fields.
     fn parts(&self) -> Vec<&Bytes> {
         match self {
             Self::Value(_) | Self::Items(_) => Vec::new(),
@@ -95,7 +95,7 @@ impl Held {
         }
     }
 
-    /// What is there, as [`order`] knows it.
+    /// Returns the value of a member, a field or the whole key, in the representation that [`order`] uses.
     fn part(&self, part: Option<&Bytes>) -> Option<Bytes> {
         match (self, part) {
             (Self::Value(value), None) => value.clone(),
@@ -107,7 +107,7 @@ impl Held {
     }
 }
 
-/// Steps of a counter, with what came of each.
+/// Returns the increments of a counter, each with its command.
 fn increments<'a>(changes: &[&'a Change]) -> Vec<(i64, &'a Change)> {
     let step = |change: &&'a Change| match change.command {
         Command::Increment(step) | Command::Transfer(step) => Some((step, *change)),
@@ -116,8 +116,8 @@ fn increments<'a>(changes: &[&'a Change]) -> Vec<(i64, &'a Change)> {
     changes.iter().filter_map(step).collect()
 }
 
-/// A counter is the sum of all acknowledged increments, and of others each once or not at all. Of a read only those
-/// count for sure that were acknowledged before it `began`.
+/// Checks that a counter is the sum of all acknowledged increments and any subset of the uncertain ones. For a read, only
+/// increments acknowledged before `began` must be included.
 fn counted(steps: &[(i64, &Change)], value: Option<&Bytes>, began: Option<Duration>) -> Option<String> {
     let text = value.map_or(Ok("0"), |value| std::str::from_utf8(value));
     let Some(value) = text.ok().and_then(|text| text.parse::<i64>().ok()) else {
@@ -136,7 +136,7 @@ fn counted(steps: &[(i64, &Change)], value: Option<&Bytes>, began: Option<Durati
     Some(format!("{value} is not {sure} and some of {free:?}"))
 }
 
-/// Whether a number is the sum of some of others; `None`: there are too many to tell.
+/// Whether `sum` is the sum of a subset of `steps`. `None` if there are too many steps to decide.
 fn is_sum_of_some(steps: &[i64], sum: i64) -> Option<bool> {
     if steps.len() > FREE_MAX {
         return None;
@@ -172,8 +172,8 @@ fn names<'a>(changes: &[&'a Change]) -> impl Iterator<Item = &'a Bytes> {
     changes.iter().filter_map(|change| puts(change)).collect::<BTreeSet<_>>().into_iter()
 }
 
-/// Whether it was put there, with an acknowledgement before `by`, after all that may have taken it away was over: no
-/// remove can have seen it, so it stays.
+/// Whether a member must be present: an add was acknowledged before `by`, and started after every possible remove had finished,
+/// so that no remove can have seen it.
 fn must_be_there(changes: &[&Change], name: &Bytes, by: Option<Duration>) -> bool {
     let mut put = changes.iter().filter(|change| {
         let in_time = by.is_none_or(|by| change.over_before(by));
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_counter_is_what_was_acknowledged_and_some_of_the_rest() {
+    fn counter_sums_acknowledged_and_any_uncertain_increments() {
         let changes = [
             change(Command::Increment(5), 0, 1, done()),
             change(Command::Increment(100), 0, 1, Told::Unsure),
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn an_add_stays_unless_a_remove_may_have_seen_it() {
+    fn added_member_must_be_present_unless_a_remove_may_have_seen_it() {
         let name = || Bytes::from_static(b"m");
         let add = change(Command::Add(name()), 4, 5, done());
         for (began, ended, told, stays) in

@@ -1,4 +1,4 @@
-//! Clients that change counters, sets and hashes, and write if a condition holds.
+//! Clients that update counters, sets and hashes, and send conditional writes.
 
 use super::{Change, Command, Held, Told, check, value_of};
 use crate::resp::{Connections, Reply};
@@ -12,9 +12,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long the same keys are raced for with `NX` before there are new ones.
+/// How long clients compete for the same key with conditional writes before they switch to a new one.
 const RACE: Duration = Duration::from_secs(2);
-/// Moves what its argument says from the second key to the first, and tells what both hold.
+/// Transfers the amount in its argument from the second key to the first, and returns both balances.
 const TRANSFER: &[u8] = b"
     local text = function(number) return string.format('%.0f', number) end
     local there = tonumber(redis.call('GET', KEYS[1]) or '0') + tonumber(ARGV[1])
@@ -22,9 +22,9 @@ const TRANSFER: &[u8] = b"
     redis.call('SET', KEYS[1], text(there))
     redis.call('SET', KEYS[2], text(here))
     return {text(there), text(here)}";
-/// Tells what both keys hold.
+/// Returns the balances of both keys.
 const BALANCE: &[u8] = b"return {redis.call('GET', KEYS[1]) or '0', redis.call('GET', KEYS[2]) or '0'}";
-/// Increments are below this and so different from each other that their sum tells which of them are in it.
+/// Exclusive bound on increments. They are random and so large that a sum identifies the increments in it.
 const STEP_END: i64 = 1 << 40;
 
 /// One client, with its connections.
@@ -32,12 +32,12 @@ pub struct Client {
     shared: Arc<Shared>,
     rng: StdRng,
     connections: Connections,
-    /// The value it has read last of each key that is written to on conditions.
+    /// The last known value of each key that is written conditionally.
     known: BTreeMap<Bytes, Bytes>,
 }
 
 impl Client {
-    /// The client with this number.
+    /// Creates the client with this number.
     #[must_use]
     pub fn new(shared: &Arc<Shared>, number: u64) -> Self {
         Self {
@@ -48,7 +48,7 @@ impl Client {
         }
     }
 
-    /// Works until the chaos is over.
+    /// Sends requests until the chaos phase ends.
     pub async fn work(mut self) {
         while self.shared.phase() == Phase::Chaos {
             let members = self.shared.wanted_slots();
@@ -91,7 +91,7 @@ impl Client {
         self.change(slot, key, command).await;
     }
 
-    /// A command that tests before it writes, to a key that others race for at this time.
+    /// Chooses a conditional write to the key that the clients currently compete for.
     fn conditional(&mut self) -> (Bytes, Command) {
         let race = trace::now().as_millis() / RACE.as_millis();
         let key = Bytes::from(format!("owned-{race}"));
@@ -135,7 +135,7 @@ impl Client {
         }
         match told {
             Told::Done(done) if done == "1" => drop(self.known.insert(key, own)),
-            // Others have been here: look again.
+            // Another client may have written the key, so read it again.
             _ => match self.read(slot, &key).await {
                 Some(Held::Value(Some(value))) => drop(self.known.insert(key, value)),
                 _ => drop(self.known.remove(&key)),
@@ -143,7 +143,7 @@ impl Client {
         }
     }
 
-    /// Runs a script that moves something between two keys.
+    /// Runs a script that transfers an amount between two keys.
     async fn transfer(&mut self, slot: usize, id: usize, step: i64) {
         let Change { key, began, .. } = self.shared.changes.lock()[id].clone();
         let other = other_of(&key);
@@ -167,7 +167,7 @@ impl Client {
         }
     }
 
-    /// Looks at two keys between which something is moved.
+    /// Reads and checks the balances of both keys of a transfer.
     async fn balance(&mut self, slot: usize, key: &Bytes) {
         let (began, other) = (trace::now(), other_of(key));
         let words: [&[u8]; 5] = [b"EVAL", BALANCE, b"2", key, &other];
@@ -195,7 +195,7 @@ impl Client {
             Command::Create => vec![word(b"SET"), own.clone(), word(b"NX")],
             Command::Overwrite => vec![word(b"SET"), own.clone(), word(b"XX")],
             Command::Replace(before) => vec![word(b"SET"), own.clone(), word(b"IFEQ"), before.clone()],
-            // A script of its own.
+            // Unused: transfers are sent as a script.
             Command::Transfer(_) => vec![word(b"GET")],
         };
         words.insert(1, key.clone());
@@ -223,12 +223,12 @@ impl Client {
     }
 }
 
-/// The key from which it is moved to this one.
+/// Returns the source key of transfers to `key`.
 fn other_of(key: &Bytes) -> Bytes {
     [key, &b"-other"[..]].concat().into()
 }
 
-/// Reads every key from all its replicas, when everything is at rest.
+/// Reads every key from all its replicas, once the cluster has settled.
 pub async fn read_everything(shared: &Arc<Shared>) {
     let keys: BTreeSet<Bytes> = shared.changes.lock().iter().map(|change| change.key.clone()).collect();
     let slots = shared.wanted_slots();

@@ -1,7 +1,7 @@
-//! Commands over RESP that depend on what is there: what clients ask for, and what must come of it.
+//! Read-modify-write commands over RESP: the clients that send them, and the checks of their results.
 //!
-//! The model knows nothing of replicas. It has the times at which each command began and was answered, and the promise that all
-//! answers are those of one Redis.
+//! The model knows nothing about replicas. It records when each command was sent and completed, and checks that all replies are
+//! those of a single Redis server.
 
 mod check;
 mod client;
@@ -15,10 +15,10 @@ use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Errors that say that nothing was written, as `docs/redis.md` lists them.
+/// Errors that guarantee that nothing was written, according to `docs/redis.md`.
 const NOTHING_WRITTEN: [&str; 4] = ["LOADING", "OVERLOADED", "TRYAGAIN", "DISKFULL"];
 
-/// A command that changes something.
+/// A write command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
     /// `INCRBY` or `DECRBY`.
@@ -27,7 +27,7 @@ pub enum Command {
     Add(Bytes),
     /// `SREM`
     Remove(Bytes),
-    /// `HSET`; the value is the command's own.
+    /// `HSET` of a value that is unique to the command.
     SetField(Bytes),
     /// `HDEL`
     RemoveField(Bytes),
@@ -37,33 +37,33 @@ pub enum Command {
     IncrementScore(Bytes, i64),
     /// `ZREM`
     RemoveScore(Bytes),
-    /// `LPUSH`; the value is the command's own.
+    /// `LPUSH` of a value that is unique to the command.
     Push,
     /// `RPOP`
     Pop,
-    /// `SET … NX` or `SETNX`; the value is the command's own.
+    /// `SET … NX` or `SETNX` of a value that is unique to the command.
     Create,
     /// `SET … XX`
     Overwrite,
-    /// `SET … IFEQ` what some other command has written.
+    /// `SET … IFEQ`, expecting the value of an earlier command.
     Replace(Bytes),
-    /// A script that takes so much from one key of a hash slot and adds it to another, which is the one that is named.
+    /// A script that transfers this amount to the command's key from another key in the same hash slot.
     Transfer(i64),
 }
 
-/// What a client was told.
+/// The outcome of a command, as its client sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Told {
-    /// Nothing, or an error after which it may have happened or not.
+    /// No reply, or an error after which the command may or may not have been executed.
     Unsure,
-    /// An error that says it has not happened.
+    /// An error that guarantees that the command was not executed.
     NotDone,
-    /// The answer. That of a conditional write is 1 if the condition held, else 0.
+    /// The reply. For a conditional write, it is 1 if the condition held, and 0 otherwise.
     Done(Bytes),
 }
 
 impl Told {
-    /// What a reply to a command that writes tells; `None`: there was none.
+    /// Classifies the reply to a write command. `None` means that there was no reply.
     #[must_use]
     pub fn of(reply: Option<Reply>) -> Self {
         match reply {
@@ -82,20 +82,20 @@ impl Told {
 /// One command of a client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change {
-    /// To which key.
+    /// The key.
     pub key: Bytes,
-    /// What it does.
+    /// The command.
     pub command: Command,
     /// When it was sent.
     pub began: Duration,
-    /// When it was answered.
+    /// When it completed.
     pub ended: Option<Duration>,
-    /// The answer.
+    /// Its outcome.
     pub told: Told,
 }
 
 impl Change {
-    /// Whether it was surely over before this time. One that was not answered may go on for as long as it likes.
+    /// Whether it had certainly finished before this time. A command with an unknown outcome may still take effect at any time.
     #[must_use]
     pub fn over_before(&self, time: Duration) -> bool {
         match self.told {
@@ -106,7 +106,7 @@ impl Change {
 }
 
 impl Command {
-    /// The member or field that it is about; `None`: the whole key.
+    /// Returns the member or field that the command affects, or `None` for the whole key.
     #[must_use]
     pub fn part(&self) -> Option<&Bytes> {
         match self {
@@ -117,10 +117,10 @@ impl Command {
     }
 }
 
-/// What a key holds, as Redis shows it.
+/// The contents of a key, as Redis commands return them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Held {
-    /// A string or nothing.
+    /// A string, or a missing key.
     Value(Option<Bytes>),
     /// A set.
     Members(Vec<Bytes>),
@@ -130,7 +130,7 @@ pub enum Held {
     Fields(BTreeMap<Bytes, Bytes>),
 }
 
-/// The value by which a command is known.
+/// Returns the unique value that the command with this number writes.
 #[must_use]
 pub fn value_of(change: usize) -> Bytes {
     Bytes::from(format!("change-{change}"))

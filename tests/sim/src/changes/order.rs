@@ -1,19 +1,19 @@
-//! Whether all answers about a key fit one order of the commands, as if one Redis had carried them out: the search of Wing and
-//! Gong, "Testing and Verifying Concurrent Objects" (1993), which does not look twice at the same state after the same commands
-//! (Lowe, "Testing for Linearizability", 2017).
+//! A linearizability checker: whether all replies for a key are consistent with one order of the commands on a single Redis
+//! server. It uses the search of Wing and Gong, "Testing and Verifying Concurrent Objects" (1993), and skips states that it has
+//! already reached with the same commands (Lowe, "Testing for Linearizability", 2017).
 //!
-//! A command on a member of a set or a field of a hash has to do with that alone. So what is looked at is one value or none.
+//! A command on a set member or a hash field affects only that member or field, so the state is a single optional value.
 
 use super::{Change, Command, Told, value_of};
 use bytes::Bytes;
 use std::collections::HashSet;
 use std::time::Duration;
 
-/// Most states that are looked at. Many commands without an answer have too many orders.
+/// Maximum number of states to explore. Commands with unknown outcomes can have too many possible orders.
 const STATES_MAX: usize = 10_000;
 
-/// Whether commands on one value, each with its number, can have been answered like this in some order and left this behind; an
-/// order in which none comes before another that was answered when it began. `None`: there are too many to tell.
+/// Whether the numbered commands on one value have an order that respects real time, yields their replies, and ends with the
+/// value `left`. Returns `None` if there are too many states to decide.
 pub fn fits(changes: &[(usize, &Change)], left: Option<&Bytes>) -> Option<bool> {
     let words = changes.len().div_ceil(64);
     let mut open = vec![(vec![0_u64; words], None::<Bytes>)];
@@ -39,7 +39,7 @@ pub fn fits(changes: &[(usize, &Change)], left: Option<&Bytes>) -> Option<bool> 
                 let (after, answer) = change.command.carry_out(held.as_ref(), &value_of(number));
                 let fits = match &change.told {
                     Told::Done(told) => *told == answer,
-                    // Without an effect it need not have taken place.
+                    // An uncertain command without an effect can be treated as not executed.
                     Told::Unsure => after != held,
                     Told::NotDone => false,
                 };
@@ -48,7 +48,7 @@ pub fn fits(changes: &[(usize, &Change)], left: Option<&Bytes>) -> Option<bool> 
                 fits.then_some((change.must_end(), done, after))
             })
             .collect();
-        // The last is looked at first: what was answered, and of that what was answered first.
+        // The stack pops from the end, so try acknowledged commands first, in the order of their acknowledgement.
         next.sort_by_key(|(end, ..)| std::cmp::Reverse(end.unwrap_or(Duration::MAX)));
         open.extend(next.into_iter().map(|(_, done, after)| (done, after)));
     }
@@ -56,14 +56,14 @@ pub fn fits(changes: &[(usize, &Change)], left: Option<&Bytes>) -> Option<bool> 
 }
 
 impl Change {
-    /// When it was over, if it took place for sure.
+    /// When the command completed, if it was certainly executed.
     fn must_end(&self) -> Option<Duration> {
         self.ended.filter(|_| matches!(self.told, Told::Done(_)))
     }
 }
 
 impl Command {
-    /// What Redis leaves behind of a value, and answers. `own`: the value that the command writes.
+    /// Returns the new value and the reply, as Redis would compute them. `own` is the value that the command writes.
     fn carry_out(&self, held: Option<&Bytes>, own: &Bytes) -> (Option<Bytes>, Bytes) {
         let text = |number: i64| Bytes::from(number.to_string());
         let is = |so: bool| text(i64::from(so));
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn no_number_is_given_twice() {
+    fn concurrent_increments_must_return_distinct_values() {
         let count = |began, ended, answer| change(Command::Increment(1), began, ended, answer);
         assert!(fit(&[count(0, 3, Some("2")), count(1, 2, Some("1"))], Some("2")));
         assert!(!fit(&[count(0, 3, Some("1")), count(1, 2, Some("1"))], Some("2")));
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn one_of_those_who_add_a_member_has_added_it() {
+    fn only_one_concurrent_sadd_may_add_the_member() {
         let name = || Bytes::from_static(b"m");
         let add = |answer| change(Command::Add(name()), 0, 1, Some(answer));
         assert!(fit(&[add("0"), add("1")], Some("")));
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn one_of_several_with_the_same_condition_succeeds() {
+    fn only_one_write_with_the_same_condition_may_succeed() {
         let first = change(Command::Create, 0, 1, Some("1"));
         let second = |answer| change(Command::Replace(value_of(0)), 0, 9, answer);
         assert!(fit(&[first.clone(), second(Some("1")), second(Some("0"))], Some("change-1")));
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn a_queue_gives_each_value_once() {
+    fn queue_item_may_be_popped_only_once() {
         let push = |began| change(Command::Push, began, began + 1, Some("1"));
         let pop = |began, answer| change(Command::Pop, began, began + 1, Some(answer));
         assert!(fit(&[push(0), pop(2, "change-0"), push(4)], Some("change-2")));
