@@ -15,7 +15,8 @@ pub const VALUE_BYTES: usize = 16_000;
 const PIPELINE: usize = 32;
 /// One item in this many is a hash, so that transactions run on most partitions and some values are stored as pages.
 const HASH_EVERY: u64 = 16;
-/// The disks count as full once every write has been refused for this long. A node that deletes a journal accepts some more.
+/// The disks count as full once every write has been refused for this long, because a node accepts more writes after it deletes a
+/// journal.
 const FULL_FOR: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -52,7 +53,7 @@ impl Filler {
     /// Connects to `host:port` or `user:password@host:port`.
     ///
     /// # Errors
-    /// When the connection fails.
+    /// Fails if the connection fails.
     pub fn connect(address: &str) -> anyhow::Result<Self> {
         let connection = redis::Client::open(format!("redis://{address}/"))?.get_connection()?;
         connection.set_read_timeout(Some(REPLY_TIMEOUT))?;
@@ -74,7 +75,7 @@ impl Filler {
     /// Writes until every write is refused with `DISKFULL`. Returns `false` if the timeout passes first.
     ///
     /// # Errors
-    /// When the connection fails.
+    /// Fails if the connection fails.
     pub fn fill(&mut self, timeout: Duration) -> anyhow::Result<bool> {
         let (started, mut accepted_at) = (Instant::now(), Instant::now());
         while started.elapsed() < timeout {
@@ -90,7 +91,7 @@ impl Filler {
     /// Writes until this many more bytes are acknowledged.
     ///
     /// # Errors
-    /// When the timeout passes first.
+    /// Fails if the timeout passes first.
     pub fn write(&mut self, bytes: u64, timeout: Duration) -> anyhow::Result<()> {
         let (started, before) = (Instant::now(), self.bytes());
         while self.bytes() - before < bytes {
@@ -124,7 +125,7 @@ impl Filler {
     /// Deletes every item that was attempted, with `DEL` and `UNLINK` in turn.
     ///
     /// # Errors
-    /// When a deletion is refused with `DISKFULL`, or keeps failing.
+    /// Fails if a deletion is refused with `DISKFULL`, or keeps failing.
     pub fn delete_all(&mut self) -> anyhow::Result<()> {
         let delete =
             |number: u64| redis::cmd(["DEL", "UNLINK", "DEL"][number as usize % 3]).arg(key(number)).clone();
@@ -138,7 +139,7 @@ impl Filler {
     /// Executes one command.
     ///
     /// # Errors
-    /// When it is refused with `DISKFULL`, or keeps failing.
+    /// Fails if it is refused with `DISKFULL`, or keeps failing.
     pub fn execute(&mut self, command: &Cmd) -> anyhow::Result<Value> {
         self.pipeline_without_errors(std::slice::from_ref(command))?.pop().context("no reply")
     }
@@ -151,7 +152,7 @@ impl Filler {
     /// Reads every acknowledged item.
     ///
     /// # Errors
-    /// When one is missing or differs.
+    /// Fails if an item is missing or differs.
     pub fn verify(&mut self) -> anyhow::Result<()> {
         let read = |&number: &u64| match number.is_multiple_of(HASH_EVERY) {
             true => Cmd::hget(key(number), "field"),
@@ -166,7 +167,7 @@ impl Filler {
         Ok(())
     }
 
-    /// Sends idempotent commands, and repeats them after errors that a busy machine causes.
+    /// Sends idempotent commands, and retries them after errors that a busy machine causes.
     fn pipeline_without_errors(&mut self, commands: &[Cmd]) -> anyhow::Result<Vec<Value>> {
         let started = Instant::now();
         loop {
@@ -193,10 +194,10 @@ impl Filler {
 pub struct Metrics(BTreeMap<String, u64>);
 
 impl Metrics {
-    /// Reads them from a node's HTTP port.
+    /// Reads the metrics from a node's HTTP port.
     ///
     /// # Errors
-    /// When the node does not respond.
+    /// Fails if the node does not respond.
     pub fn read(address: &str) -> anyhow::Result<Self> {
         let (mut connection, mut page) = (TcpStream::connect(address)?, String::new());
         connection.set_read_timeout(Some(REPLY_TIMEOUT))?;
@@ -206,10 +207,10 @@ impl Metrics {
         Ok(Self(samples.filter_map(|(name, value)| Some((name.to_owned(), value.parse().ok()?))).collect()))
     }
 
-    /// The value of a metric.
+    /// Returns the value of a metric.
     ///
     /// # Errors
-    /// When the node does not report it.
+    /// Fails if the node does not report it.
     pub fn get(&self, name: &str) -> anyhow::Result<u64> {
         self.0.get(name).copied().with_context(|| format!("no metric {name}"))
     }
@@ -218,7 +219,7 @@ impl Metrics {
 /// Retries a check until it passes.
 ///
 /// # Errors
-/// The last error of the check, once the timeout has passed.
+/// Returns the last error of the check once the timeout has passed.
 pub fn eventually<T>(timeout: Duration, mut check: impl FnMut() -> anyhow::Result<T>) -> anyhow::Result<T> {
     let started = Instant::now();
     loop {
@@ -229,7 +230,7 @@ pub fn eventually<T>(timeout: Duration, mut check: impl FnMut() -> anyhow::Resul
     }
 }
 
-/// Bytes that the files below a directory occupy: all of them except journals, and the journals.
+/// Returns the disk usage of a directory tree, in bytes: of all files except journals, and of the journals.
 #[must_use]
 pub fn disk_use(directory: &std::path::Path) -> (u64, u64) {
     use std::os::unix::fs::MetadataExt;
@@ -239,7 +240,7 @@ pub fn disk_use(directory: &std::path::Path) -> (u64, u64) {
             (0, file.blocks() * 512)
         }
         Ok(file) => (file.blocks() * 512, 0),
-        // It was deleted meanwhile.
+        // The file was deleted concurrently.
         Err(_) => (0, 0),
     };
     let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();

@@ -1,5 +1,5 @@
-//! A `KeyValueCluster` on a real Kubernetes, as tests and demo see it: through `kubectl` like a user, and through the
-//! API for what is waited for.
+//! A `KeyValueCluster` on a real Kubernetes, for the tests and the demo. They change it through `kubectl`, as a user would, and
+//! poll it through the API.
 
 use annulus_operator::crd::KeyValueCluster;
 use anyhow::{Context, bail, ensure};
@@ -20,10 +20,10 @@ pub struct Kvc {
     client: kube::Client,
 }
 
-/// Runs `kubectl` with the environment's context; standard input is `input`.
+/// Runs `kubectl` with the context from the environment, and `input` as standard input.
 ///
 /// # Errors
-/// When it cannot be started. A refusal of `kubectl` is in the output.
+/// Fails if `kubectl` cannot be started. Its own errors are in the returned output.
 pub async fn kubectl(arguments: &[&str], input: &str) -> anyhow::Result<Output> {
     let mut command = Command::new("kubectl");
     if let Ok(context) = std::env::var("CONTEXT") {
@@ -38,10 +38,10 @@ pub async fn kubectl(arguments: &[&str], input: &str) -> anyhow::Result<Output> 
     Ok(child.wait_with_output().await?)
 }
 
-/// Runs `kubectl` and expects it to succeed; returns what it printed.
+/// Runs `kubectl`, and returns its standard output.
 ///
 /// # Errors
-/// With what it said when it refused.
+/// Fails with its error output if it does not succeed.
 pub async fn kubectl_ok(arguments: &[&str], input: &str) -> anyhow::Result<String> {
     let output = kubectl(arguments, input).await?;
     let said = String::from_utf8_lossy(&output.stderr);
@@ -50,31 +50,31 @@ pub async fn kubectl_ok(arguments: &[&str], input: &str) -> anyhow::Result<Strin
 }
 
 impl Kvc {
-    /// A cluster by name; it need not exist.
+    /// Refers to a cluster by name. The cluster need not exist.
     #[must_use]
     pub fn new(client: kube::Client, namespace: &str, name: &str) -> Self {
         Self { namespace: namespace.to_owned(), name: name.to_owned(), client }
     }
 
-    /// The client, for other objects.
+    /// Returns the API client, for access to other objects.
     #[must_use]
     pub fn client(&self) -> kube::Client {
         self.client.clone()
     }
 
-    /// The resource as it is now.
+    /// Fetches the resource.
     ///
     /// # Errors
-    /// When the API server does not give it.
+    /// Fails if the API request fails.
     pub async fn get(&self) -> anyhow::Result<KeyValueCluster> {
         let api: Api<KeyValueCluster> = Api::namespaced(self.client.clone(), &self.namespace);
         Ok(api.get(&self.name).await?)
     }
 
-    /// The ring that the nodes go by, as published.
+    /// Fetches the published ring.
     ///
     /// # Errors
-    /// When there is none.
+    /// Fails if there is none.
     pub async fn ring(&self) -> anyhow::Result<dynamo::ring::Ring> {
         let api: Api<ConfigMap> = Api::namespaced(self.client.clone(), &self.namespace);
         let data = api.get(&format!("{}-ring", self.name)).await?.data;
@@ -82,18 +82,18 @@ impl Kvc {
         Ok(dynamo::ring::from_json(json.as_bytes())?)
     }
 
-    /// `kubectl apply` of a manifest in the cluster's namespace.
+    /// Runs `kubectl apply` on a manifest in the cluster's namespace.
     ///
     /// # Errors
-    /// With what `kubectl` said.
+    /// Fails with the error output of `kubectl`.
     pub async fn apply(&self, manifest: &str) -> anyhow::Result<()> {
         kubectl_ok(&["-n", &self.namespace, "apply", "-f", "-"], manifest).await.map(drop)
     }
 
-    /// Changes the resource by a JSON merge patch, without a process of its own.
+    /// Applies a JSON merge patch to the resource, through the API instead of `kubectl`.
     ///
     /// # Errors
-    /// When it is none, or the API server refuses it.
+    /// Fails if the patch is invalid JSON, or the API server rejects it.
     pub async fn patch(&self, patch: &str) -> anyhow::Result<()> {
         let api: Api<KeyValueCluster> = Api::namespaced(self.client.clone(), &self.namespace);
         let patch: serde_json::Value = serde_json::from_str(patch)?;
@@ -101,19 +101,19 @@ impl Kvc {
         Ok(())
     }
 
-    /// `kubectl scale` of the resource.
+    /// Runs `kubectl scale` on the resource.
     ///
     /// # Errors
-    /// With what `kubectl` said.
+    /// Fails with the error output of `kubectl`.
     pub async fn scale(&self, replicas: i32) -> anyhow::Result<()> {
         let (kvc, count) = (format!("kvc/{}", self.name), format!("--replicas={replicas}"));
         kubectl_ok(&["-n", &self.namespace, "scale", &kvc, &count], "").await.map(drop)
     }
 
-    /// Waits until `done` holds for the resource; `seen` is called with each state.
+    /// Polls the resource until `done` returns true for it.
     ///
     /// # Errors
-    /// When it does not within `limit`; with the last status.
+    /// Fails with the last status if that takes longer than `limit`.
     pub async fn until(
         &self,
         what: &str,
@@ -133,29 +133,29 @@ impl Kvc {
         bail!("{}/{}: not {what} after {limit:?}; status: {last}", self.namespace, self.name)
     }
 
-    /// Waits until the ring has `replicas` members, everything has moved and every pod is ready.
+    /// Waits until the ring has `replicas` members, rebalancing has finished and every pod is ready.
     ///
     /// # Errors
-    /// As [`Kvc::until`].
+    /// Fails like [`Kvc::until`].
     pub async fn settled(&self, replicas: i32, limit: Duration) -> anyhow::Result<KeyValueCluster> {
         self.until(&format!("settled with {replicas} replicas"), limit, |cluster| is_settled(cluster, replicas))
             .await
     }
 
-    /// Pods of the cluster by name.
+    /// Lists the cluster's pods.
     ///
     /// # Errors
-    /// When the API server does not list them.
+    /// Fails if the API request fails.
     pub async fn pods(&self) -> anyhow::Result<Vec<Pod>> {
         let api: Api<Pod> = Api::namespaced(self.client.clone(), &self.namespace);
         let selector = self.get().await?.status.and_then(|status| status.selector).context("no selector yet")?;
         Ok(api.list(&ListParams::default().labels(&selector)).await?.items)
     }
 
-    /// Where applications connect: the client Service's RESP port.
+    /// Returns the address of the client Service's RESP port.
     ///
     /// # Errors
-    /// When there is no such Service.
+    /// Fails if the Service does not exist.
     pub async fn address(&self) -> anyhow::Result<String> {
         let api: Api<Service> = Api::namespaced(self.client.clone(), &self.namespace);
         let service = api.get(&self.name).await?;
@@ -163,11 +163,11 @@ impl Kvc {
         Ok(format!("{ip}:6379"))
     }
 
-    /// Where applications connect and as whom, as a URL has it: `user:password@address`. From the Secret that applications
-    /// take both from. `address`: another way to the Service, such as a port-forward's end.
+    /// Returns `user:password@address` for a URL, with the credentials from the Secret that applications use. `address` overrides
+    /// the Service's address, for example with a port-forward.
     ///
     /// # Errors
-    /// When there is no such Secret or Service.
+    /// Fails if the Secret or the Service does not exist.
     pub async fn login(&self, address: Option<&str>) -> anyhow::Result<String> {
         let api: Api<Secret> = Api::namespaced(self.client.clone(), &self.namespace);
         let data = api.get(&format!("{}-user", self.name)).await?.data.unwrap_or_default();
@@ -183,7 +183,7 @@ impl Kvc {
     }
 }
 
-/// Whether the ring has exactly these many members, nothing moves and every pod is ready.
+/// Whether the ring has exactly `replicas` members, no rebalance is in progress and every pod is ready.
 #[must_use]
 pub fn is_settled(cluster: &KeyValueCluster, replicas: i32) -> bool {
     let Some(status) = &cluster.status else { return false };
@@ -195,10 +195,10 @@ pub fn is_settled(cluster: &KeyValueCluster, replicas: i32) -> bool {
         && status.ring.as_ref().is_some_and(|ring| ring.members == replicas)
 }
 
-/// A program of this workspace, built in the same profile as the test that asks.
+/// Returns the path of a binary of this workspace, built in the same profile as the calling test.
 ///
 /// # Errors
-/// When it has not been built.
+/// Fails if it has not been built.
 pub fn sibling_binary(name: &str) -> anyhow::Result<std::path::PathBuf> {
     let exe = std::env::current_exe()?;
     let profile = exe.parent().and_then(|deps| deps.parent()).context("an odd place for a test")?;

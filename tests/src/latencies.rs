@@ -1,13 +1,13 @@
-//! How long things took.
+//! Latency histograms.
 
 use hdrhistogram::Histogram;
 use std::sync::Mutex;
 use std::time::Duration;
 
-/// Longest time that is recorded exactly: more than all tries of a request can take.
+/// The highest latency that is recorded exactly. It exceeds the total time of all attempts of a request.
 const LATENCY_MICROS_MAX: u64 = 60_000_000;
 
-/// How long things of one kind took.
+/// A latency histogram for one kind of operation.
 #[derive(Debug)]
 pub struct Latencies(Histogram<u64>);
 
@@ -19,43 +19,43 @@ impl Default for Latencies {
 }
 
 impl Latencies {
-    /// Writes one down.
+    /// Records a sample.
     pub fn record(&mut self, took: Duration) {
         self.0.saturating_record(took.as_micros() as u64);
     }
 
-    /// The time, in milliseconds, within which this share of them was done.
+    /// Returns the latency at this quantile, in milliseconds.
     #[must_use]
     pub fn quantile_ms(&self, quantile: f64) -> f64 {
         self.0.value_at_quantile(quantile) as f64 / 1e3
     }
 
-    /// Adds what was measured at another time.
+    /// Merges another histogram into this one.
     pub fn add(&mut self, others: &Self) {
-        // Both have the same bounds.
+        // This cannot fail, because both have the same bounds.
         let _ = self.0.add(&others.0);
     }
 
-    /// How many were measured.
+    /// Returns the number of samples.
     #[must_use]
     pub fn count(&self) -> u64 {
         self.0.len()
     }
 }
 
-/// What has been measured since it was last taken.
+/// A shared histogram of the samples since the last `take`.
 #[derive(Debug, Default)]
 pub struct Lately(Mutex<Latencies>);
 
 impl Lately {
-    /// Writes one down.
+    /// Records a sample.
     pub fn record(&self, took: Duration) {
         if let Ok(mut latencies) = self.0.lock() {
             latencies.record(took);
         }
     }
 
-    /// What was measured since the last time.
+    /// Returns the samples since the last call, and resets the histogram.
     #[must_use]
     pub fn take(&self) -> Latencies {
         self.0.lock().map(|mut latencies| std::mem::take(&mut *latencies)).unwrap_or_default()

@@ -1,29 +1,28 @@
-//! What a workload wrote, what was acknowledged, and whether what is read agrees. Pure: told of events, asked for a
-//! verdict.
+//! Records which writes a workload sent and which were acknowledged, and checks reads against them. Performs no I/O.
 
 use std::collections::BTreeMap;
 
-/// Versions of the values of one key. A value names its key and version, so that any value read says where it is from.
+/// The versions of one key. Each value contains its key and version, so any value that is read identifies its write.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Versions {
     /// Highest version that was sent.
     attempted: u64,
-    /// Highest version that was acknowledged; zero: none.
+    /// Highest version that was acknowledged, or zero.
     acknowledged: u64,
 }
 
-/// Keys of one writer. Each key is written by one writer, one version after the other.
+/// The keys of one writer. Each key has a single writer, which writes its versions sequentially.
 #[derive(Clone, Debug, Default)]
 pub struct Ledger {
     keys: BTreeMap<String, Versions>,
 }
 
-/// What a read says about the store.
+/// The result of checking a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// The newest acknowledged version, or a newer one that was sent.
     Good,
-    /// Nothing, or an older version than was acknowledged.
+    /// No value, or a version older than the acknowledged one.
     Lost,
     /// A value that was never sent for this key.
     Wrong,
@@ -34,32 +33,32 @@ pub enum Verdict {
 pub struct Tally {
     /// Keys with an acknowledged version.
     pub acknowledged: u64,
-    /// Keys whose acknowledged version is gone.
+    /// Keys whose acknowledged version is lost.
     pub lost: u64,
-    /// Keys that read a value never sent.
+    /// Keys with a value that was never sent.
     pub wrong: u64,
 }
 
 impl Ledger {
-    /// The version to send next for a key; counts as attempted from now on.
+    /// Returns the next version to send for a key, and records it as attempted.
     pub fn attempt(&mut self, key: &str) -> u64 {
         let versions = self.keys.entry(key.to_owned()).or_default();
         versions.attempted += 1;
         versions.attempted
     }
 
-    /// The version was acknowledged.
+    /// Records that a version was acknowledged.
     pub fn acknowledge(&mut self, key: &str, version: u64) {
         let versions = self.keys.entry(key.to_owned()).or_default();
         versions.acknowledged = versions.acknowledged.max(version);
     }
 
-    /// Keys with an acknowledged version.
+    /// Returns the keys with an acknowledged version.
     pub fn keys(&self) -> impl Iterator<Item = &str> {
         self.keys.iter().filter(|(_, versions)| versions.acknowledged > 0).map(|(key, _)| key.as_str())
     }
 
-    /// Judges a value read after everything acknowledged so far was acknowledged.
+    /// Checks a value from a read that started after all recorded acknowledgements.
     #[must_use]
     pub fn judge(&self, key: &str, read: Option<&[u8]>) -> Verdict {
         let versions = self.keys.get(key).copied().unwrap_or_default();
@@ -74,13 +73,13 @@ impl Ledger {
         }
     }
 
-    /// Takes over another ledger's keys.
+    /// Merges another ledger's keys into this one.
     pub fn absorb(&mut self, other: Self) {
         self.keys.extend(other.keys);
     }
 }
 
-/// A value of `length` bytes for a key and version; every byte depends on both.
+/// Returns a value of `length` bytes for a key and version. Every byte depends on both.
 #[must_use]
 pub fn value(key: &str, version: u64, length: usize) -> Vec<u8> {
     let mut value = format!("{key}#{version}#").into_bytes();
@@ -95,7 +94,7 @@ pub fn value(key: &str, version: u64, length: usize) -> Vec<u8> {
     value
 }
 
-/// The version that a value says it is, if it is exactly what was made for that key and version.
+/// Returns the version in a value, if the value is exactly the one generated for that key and version.
 fn version_of(key: &str, read: &[u8]) -> Option<u64> {
     let rest = read.strip_prefix(key.as_bytes())?.strip_prefix(b"#")?;
     let end = rest.iter().position(|&byte| byte == b'#')?;

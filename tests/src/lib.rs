@@ -1,4 +1,5 @@
-//! What the end-to-end tests and the demo share: a cluster on a real Kubernetes, a workload with a ledger, a verdict.
+//! Helpers for the end-to-end tests and the demo: a cluster on a real Kubernetes, a workload, and a ledger that verifies its
+//! writes.
 
 pub mod capacity;
 pub mod kvc;

@@ -1,5 +1,4 @@
-//! What the machine itself makes of the simplest of what a request needs, measured in the same moments as the requests: a
-//! write made durable on the disk, and a thread that wakes up.
+//! Measures the machine's baseline latencies while requests run: syncing a write to the disk, and waking up a thread.
 
 use crate::latencies::{Lately, Latencies};
 use anyhow::Context;
@@ -11,11 +10,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// Between two of the same kind.
+/// Interval between samples of each kind.
 const PAUSE: Duration = Duration::from_millis(10);
-/// What is written each time, about a request.
+/// Size of each write, about that of a request.
 const BYTES: usize = 1_000;
-/// Where the file starts again.
+/// File size at which writing wraps around to the start.
 const FILE_BYTES_MAX: usize = 16 << 20;
 
 /// Measures until dropped.
@@ -26,17 +25,17 @@ pub struct Probe {
     threads: Vec<JoinHandle<()>>,
 }
 
-/// What was measured in some span of time.
+/// The samples from one period.
 #[derive(Debug, Default)]
 pub struct Measured {
-    /// Appending to a file and making it durable.
+    /// Latency of appending to a file and syncing it.
     pub sync: Latencies,
-    /// Waking up later than asked for.
+    /// How much later than requested a sleeping thread wakes up.
     pub wake: Latencies,
 }
 
 impl Measured {
-    /// Adds what was measured at another time.
+    /// Merges the samples of another period.
     pub fn add(&mut self, others: &Self) {
         self.sync.add(&others.sync);
         self.wake.add(&others.wake);
@@ -44,10 +43,10 @@ impl Measured {
 }
 
 impl Probe {
-    /// Starts, on a nameless file in this directory.
+    /// Starts measuring, with an unnamed temporary file in this directory.
     ///
     /// # Errors
-    /// When there can be no such file.
+    /// Fails if the file cannot be created.
     pub fn start(directory: &Path) -> anyhow::Result<Self> {
         let stop = Arc::new(AtomicBool::new(false));
         let (sync, wake) = (Arc::<Lately>::default(), Arc::<Lately>::default());
@@ -63,7 +62,7 @@ impl Probe {
         Ok(Self { stop, sync, wake, threads: vec![syncing, waking] })
     }
 
-    /// What was measured since this was last asked.
+    /// Returns the samples since the last call.
     #[must_use]
     pub fn take(&self) -> Measured {
         Measured { sync: self.sync.take(), wake: self.wake.take() }
@@ -74,7 +73,7 @@ impl Drop for Probe {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
         for thread in self.threads.drain(..) {
-            // One that panicked has measured nothing more; the figures show it.
+            // Ignore a panic: it shows up as missing samples.
             let _ = thread.join();
         }
     }

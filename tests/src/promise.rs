@@ -1,5 +1,5 @@
-//! What a cluster promises that takes over from another one: writers that note when each change was answered, and the check of what is
-//! left against that.
+//! Checks the guarantee of a promoted standby cluster. Writers record when each change was acknowledged, and the standby's data
+//! is checked against those records.
 
 use anyhow::{anyhow, ensure};
 use redis::{Commands, Connection};
@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-/// Clients that write, each its own keys in so many hash slots, and what they send at once: of one slot, which nodes write together. All of
-/// them send some 1,100 changes in a second, if nodes keep up.
+/// Each writer has its own keys in several hash slots, and sends pipelines for one slot at a time, which nodes commit together.
+/// In total they send about 1,100 changes per second, if the nodes keep up.
 const WRITERS: usize = 4;
 const SLOTS_EACH: usize = 8;
 const KEYS_EACH: usize = 400;
@@ -17,47 +17,47 @@ const AT_ONCE: usize = 50;
 const PAUSE: Duration = Duration::from_millis(180);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Clients that write pairs of keys, both in one transaction, and delete some, until their cluster is gone or they are dropped.
+/// Clients that write or delete pairs of keys, each pair in one transaction, until their cluster is gone or they are dropped.
 pub struct Writers {
     threads: Vec<JoinHandle<anyhow::Result<Vec<History>>>>,
     stop: Arc<AtomicBool>,
     begun: Instant,
 }
 
-/// What the writers have done.
+/// The history of all writers.
 pub struct Written {
     /// By writer and pair.
     histories: Vec<Vec<History>>,
-    /// Changes that were answered in a second.
+    /// Acknowledged changes per second.
     pub rate: f64,
 }
 
-/// What the keys of all writers hold in a cluster.
+/// The values of all writers' keys in a cluster.
 pub struct Held(Vec<Vec<Option<String>>>);
 
-/// What was done to a pair, one after the other.
+/// The changes to one pair, in order.
 #[derive(Clone, Debug, Default)]
 struct History(Vec<Change>);
 
 #[derive(Clone, Debug)]
 struct Change {
-    /// `None`: it was deleted.
+    /// `None` for a deletion.
     value: Option<String>,
     answered_ms: Option<u64>,
 }
 
-/// How many regions are to be lost: `FOLLOW_ROUNDS`, or two.
+/// Returns the number of region failures to test: `FOLLOW_ROUNDS`, or 2 by default.
 ///
 /// # Errors
-/// When that is no number.
+/// Fails if the variable is not a number.
 pub fn rounds() -> anyhow::Result<u32> {
     Ok(std::env::var("FOLLOW_ROUNDS").map_or(Ok(2), |rounds| rounds.parse())?)
 }
 
-/// Milliseconds since 1970.
+/// Returns the milliseconds since 1970.
 ///
 /// # Errors
-/// When the clock is before that.
+/// Fails if the clock is set before 1970.
 pub fn now_ms() -> anyhow::Result<u64> {
     Ok(u64::try_from(SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis())?)
 }
@@ -65,7 +65,7 @@ pub fn now_ms() -> anyhow::Result<u64> {
 /// Connects to `address` or `user:password@address`.
 ///
 /// # Errors
-/// When nothing answers there.
+/// Fails if nothing responds at the address.
 pub fn connect(address: &str) -> anyhow::Result<Connection> {
     let client = redis::Client::open(format!("redis://{address}/"))?;
     let connection = client.get_connection_with_timeout(Duration::from_secs(10))?;
@@ -74,10 +74,10 @@ pub fn connect(address: &str) -> anyhow::Result<Connection> {
 }
 
 impl Writers {
-    /// Starts them, in a cluster that has none of their keys.
+    /// Starts the writers. The cluster must not contain any of their keys.
     ///
     /// # Errors
-    /// When nothing answers at an address.
+    /// Fails if nothing responds at an address.
     pub fn start(addresses: &[String]) -> anyhow::Result<Self> {
         let mut writers = Self { threads: Vec::new(), stop: Arc::default(), begun: Instant::now() };
         for (writer, address) in addresses.iter().cycle().take(WRITERS).enumerate() {
@@ -87,10 +87,10 @@ impl Writers {
         Ok(writers)
     }
 
-    /// Waits until all have ended.
+    /// Stops the writers and waits for them.
     ///
     /// # Errors
-    /// When one has failed.
+    /// Fails if a writer has failed.
     pub fn end(mut self) -> anyhow::Result<Written> {
         let seconds = self.begun.elapsed().as_secs_f64();
         self.stop.store(true, SeqCst);
@@ -113,7 +113,7 @@ impl Held {
     /// Reads all keys.
     ///
     /// # Errors
-    /// When they cannot be read.
+    /// Fails if they cannot be read.
     pub fn read(client: &mut Connection) -> anyhow::Result<Self> {
         let names = |writer| (0..KEYS_EACH).flat_map(|key| names_of(writer, key)).collect::<Vec<_>>();
         Ok(Self((0..WRITERS).map(|writer| client.mget(names(writer))).collect::<Result<_, _>>()?))
@@ -121,10 +121,10 @@ impl Held {
 }
 
 impl Written {
-    /// Holds what a cluster has against what was answered before a time.
+    /// Checks that a cluster contains every change acknowledged before `up_to_ms`, and no partial transaction.
     ///
     /// # Errors
-    /// With some keys that break the promise.
+    /// Fails with examples of the keys that violate this.
     pub fn check(&self, held: &Held, up_to_ms: u64) -> anyhow::Result<()> {
         let mut wrong = Vec::new();
         for (writer, (histories, found)) in self.histories.iter().zip(&held.0).enumerate() {
@@ -140,7 +140,7 @@ impl Written {
 }
 
 impl History {
-    /// Whether a key may hold this in a cluster that has everything which was answered before a time.
+    /// Whether a key may have this value in a cluster that contains every change acknowledged before `up_to_ms`.
     fn allows(&self, found: Option<&String>, up_to_ms: u64) -> bool {
         let is_in = |change: &Change| change.answered_ms.is_some_and(|at| at < up_to_ms);
         match self.0.iter().rposition(is_in) {
@@ -174,7 +174,7 @@ fn write(mut client: Connection, writer: usize, stop: &AtomicBool) -> anyhow::Re
         }
         let answered_ms = match pipe.exec(&mut client) {
             Ok(()) => Some(now_ms()?),
-            // The cluster has answered with an error, so it is still there.
+            // The cluster replied with an error, so it is still up.
             Err(error) if !error.is_io_error() && !error.is_unrecoverable_error() => None,
             Err(_) => break,
         };
@@ -184,7 +184,7 @@ fn write(mut client: Connection, writer: usize, stop: &AtomicBool) -> anyhow::Re
     Ok(histories)
 }
 
-/// The two keys of a pair.
+/// Returns the two keys of a pair.
 fn names_of(writer: usize, key: usize) -> [String; 2] {
     ["a", "b"].map(|one| format!("{{{writer}:{}}}:{key}:{one}", key % SLOTS_EACH))
 }

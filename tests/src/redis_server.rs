@@ -1,4 +1,4 @@
-//! A redis-server of a test, on a port and in a folder of its own.
+//! Runs a redis-server for a test, with its own port and directory.
 
 use anyhow::{Context, ensure};
 use redis::{Connection, cmd};
@@ -6,22 +6,22 @@ use std::net::TcpListener;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-/// See the module.
+/// A running redis-server. Dropping it kills the process.
 pub struct RedisServer {
     process: Child,
     dir: tempfile::TempDir,
     settings: Vec<String>,
-    /// Where it listens.
+    /// The port on which it listens.
     pub port: u16,
 }
 
 impl RedisServer {
-    /// Starts one with more settings.
+    /// Starts a server with additional settings.
     ///
     /// # Errors
-    /// When there is none on this machine, or it does not answer.
+    /// Fails if redis-server is not installed, or does not respond.
     pub fn start(settings: &[&str]) -> anyhow::Result<Self> {
-        // In a cluster, servers speak to each other at a port that is higher by 10,000. Connections that go out are from 32,768 on.
+        // The cluster bus uses the port plus 10,000. Both must be below the ephemeral ports, which start at 32,768.
         let mut ports = std::iter::repeat_with(|| rand::random_range(16_000..20_000_u16));
         let is_free =
             |port: &u16| [0, 10_000].iter().all(|more| TcpListener::bind(("127.0.0.1", port + more)).is_ok());
@@ -31,26 +31,26 @@ impl RedisServer {
         Ok(Self { process, dir, settings, port })
     }
 
-    /// Its address.
+    /// Returns the server's URL.
     #[must_use]
     pub fn url(&self) -> String {
         format!("redis://127.0.0.1:{}", self.port)
     }
 
-    /// A connection.
+    /// Opens a connection.
     ///
     /// # Errors
-    /// When it does not answer.
+    /// Fails if the server does not respond.
     pub fn connect(&self) -> anyhow::Result<Connection> {
         Ok(redis::Client::open(self.url())?.get_connection()?)
     }
 
-    /// Ends it in good order and starts it again with its data.
+    /// Shuts the server down gracefully, and restarts it with its data.
     ///
     /// # Errors
-    /// When it does neither.
+    /// Fails if the shutdown or the restart fails.
     pub fn restart(&mut self) -> anyhow::Result<()> {
-        // It answers nothing.
+        // `SHUTDOWN` has no reply.
         let _ = cmd("SHUTDOWN").arg("SAVE").exec(&mut self.connect()?);
         ensure!(self.process.wait()?.success(), "it did not end in good order");
         self.process = run(self.port, &self.dir, &self.settings)?;

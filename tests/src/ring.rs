@@ -9,36 +9,36 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// A running ring; ended with SIGTERM when dropped.
+/// A running ring. Dropping it stops it with SIGTERM.
 pub struct Ring {
-    /// The process that runs it.
+    /// The process that supervises the nodes.
     pub supervisor: Child,
-    /// Where its data is.
+    /// The data directory.
     pub dir: tempfile::TempDir,
-    /// RESP port of node 0; the others follow.
+    /// RESP port of node 0. The other nodes use the following ports.
     pub resp_port: u16,
 }
 
 impl Ring {
-    /// A new ring that is ready. `more`: flags, such as how many nodes.
+    /// Starts a new ring and waits until it is ready. `more` contains additional flags, such as the number of nodes.
     ///
     /// # Errors
-    /// When it cannot be started.
+    /// Fails if the ring cannot be started.
     pub fn start(more: &[&str]) -> anyhow::Result<Self> {
         Self::start_in(&[], more)
     }
 
-    /// The same, with more variables in the environment of its nodes.
+    /// Starts a new ring whose nodes have additional environment variables, and waits until it is ready.
     ///
     /// # Errors
-    /// When it cannot be started.
+    /// Fails if the ring cannot be started.
     pub fn start_in(environment: &[(&str, &str)], more: &[&str]) -> anyhow::Result<Self> {
         let (dir, resp_port) = (tempfile::tempdir()?, free_ports()?);
         let supervisor = supervise(dir.path(), resp_port, environment, more)?;
         Ok(Self { supervisor, dir, resp_port })
     }
 
-    /// Where clients reach a node.
+    /// Returns the Redis address of a node.
     #[must_use]
     pub fn address(&self, node: u16) -> String {
         format!("127.0.0.1:{}", self.resp_port + node)
@@ -47,7 +47,7 @@ impl Ring {
     /// Changes the number of nodes, and waits until the data has moved.
     ///
     /// # Errors
-    /// When it fails.
+    /// Fails if `dev scale` fails.
     pub fn scale(&self, nodes: usize) -> anyhow::Result<()> {
         let (nodes, dir) = (nodes.to_string(), self.dir.path().display().to_string());
         let status = Command::new(sibling_binary("annulus-node")?)
@@ -57,10 +57,10 @@ impl Ring {
         Ok(())
     }
 
-    /// What the supervisor says of it.
+    /// Returns the output of `dev status`.
     ///
     /// # Errors
-    /// When it says nothing.
+    /// Fails if the output is not JSON.
     pub fn status(&self) -> anyhow::Result<serde_json::Value> {
         let dir = self.dir.path().display().to_string();
         let output = Command::new(sibling_binary("annulus-node")?)
@@ -69,20 +69,20 @@ impl Ring {
         Ok(serde_json::from_slice(&output.stdout)?)
     }
 
-    /// The process of a node.
+    /// Returns the PID of a node.
     ///
     /// # Errors
-    /// When it has none.
+    /// Fails if the node is not running.
     pub fn pid_of(&self, node: usize) -> anyhow::Result<i32> {
         let status = self.status()?;
         let pid = status["nodes"][node]["pid"].as_i64().context("the node has no process")?;
         Ok(i32::try_from(pid)?)
     }
 
-    /// Ends it in good order.
+    /// Shuts the ring down gracefully.
     ///
     /// # Errors
-    /// When it fails.
+    /// Fails if the supervisor does not exit successfully.
     pub fn stop(&mut self) -> anyhow::Result<()> {
         signal(i32::try_from(self.supervisor.id())?, Signal::SIGTERM)?;
         let ended = self.supervisor.wait()?;
@@ -99,17 +99,17 @@ impl Drop for Ring {
     }
 }
 
-/// RESP port of a new ring's first node: ten ports from there are free, and as many 1,000, 2,000 and 3,000 further on. No two rings
-/// of a program get the same, though a ring listens at them only later.
+/// Returns the RESP port for a new ring's first node. Ten ports from it are free, as are those 1,000, 2,000 and 3,000 higher.
+/// Rings in one process get different ports, even before they bind them.
 ///
 /// # Errors
-/// When there are no such ports.
+/// Fails if no such ports are free.
 pub fn free_ports() -> anyhow::Result<u16> {
     const RINGS: u32 = 100;
     static NEXT: AtomicU32 = AtomicU32::new(0);
     let is_free = |port: u16| TcpListener::bind(("127.0.0.1", port)).is_ok();
     for _ in 0..RINGS {
-        // Programs that run at the same time begin at different places.
+        // Concurrent processes start their search at different offsets.
         let ring = (std::process::id() * 8 + NEXT.fetch_add(1, Ordering::Relaxed)) % RINGS;
         let first = 21_000 + 10 * u16::try_from(ring)?;
         if (first..first + 10).all(|port| [0, 1000, 2000, 3000].iter().all(|kind| is_free(port + kind))) {
@@ -119,10 +119,10 @@ pub fn free_ports() -> anyhow::Result<u16> {
     bail!("no ports are free")
 }
 
-/// Runs the ring of a directory. Returns once it is ready.
+/// Starts the ring in a directory, and waits until it is ready.
 ///
 /// # Errors
-/// When it cannot be started.
+/// Fails if the ring cannot be started.
 pub fn supervise(
     dir: &Path,
     resp_port: u16,
@@ -140,7 +140,7 @@ pub fn supervise(
     let mut lines = BufReader::new(stdout).lines();
     let first = lines.next().context("it ended before it was ready")??;
     ensure!(first == "ready", "it said {first:?} instead of ready");
-    // Whatever it says later must not fill the pipe.
+    // Keep draining the output, so that the pipe never fills up.
     std::thread::spawn(move || lines.for_each(drop));
     Ok(supervisor)
 }
@@ -148,7 +148,7 @@ pub fn supervise(
 /// Sends a signal to a process.
 ///
 /// # Errors
-/// When there is none.
+/// Fails if the process does not exist.
 pub fn signal(pid: i32, signal: Signal) -> anyhow::Result<()> {
     Ok(nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), signal)?)
 }

@@ -1,7 +1,7 @@
-//! Reads and writes that go on while something happens to the cluster, with every acknowledgement written down.
+//! A workload of reads and writes that runs while the cluster changes or fails, and records every acknowledgement.
 //!
-//! The client is a stock one: the `redis` crate's connection manager, which reconnects by itself. A request that fails is
-//! tried again as redis-py and others do by default; both the tries and the failures are counted.
+//! It uses a standard client: the `redis` crate's connection manager, which reconnects automatically. Failed requests are
+//! retried, as redis-py and others do by default. Both retries and failures are counted.
 
 use crate::latencies::{Lately, Latencies};
 use crate::ledger::{Ledger, Tally, Verdict, value};
@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
-/// Tries of one request before it counts as failed.
+/// Number of attempts before a request counts as failed.
 const TRIES_MAX: u32 = 4;
 const TRY_PAUSE: Duration = Duration::from_millis(100);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -23,44 +23,44 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Counters of a running workload.
 #[derive(Debug, Default)]
 pub struct Counters {
-    /// Requests answered without an error.
+    /// Successful requests.
     pub requests: AtomicU64,
-    /// Tries beyond the first.
+    /// Attempts beyond the first.
     pub retries: AtomicU64,
-    /// Requests that failed in every try.
+    /// Requests that failed in every attempt.
     pub failed: AtomicU64,
-    /// Reads that lacked an acknowledged write, or showed one that was never sent.
+    /// Reads that missed an acknowledged write, or returned a value that was never sent.
     pub bad_reads: AtomicU64,
-    /// The last error seen, for people.
+    /// The last error, for diagnostics.
     pub last_error: std::sync::Mutex<Option<String>>,
-    /// Replies that were errors, and how often each came. That a connection ends is none.
+    /// The number of occurrences of each error reply. Connection errors are not included.
     pub error_replies: std::sync::Mutex<BTreeMap<String, u64>>,
-    /// How long requests took, in microseconds, all tries and pauses between them included.
+    /// Request latencies, including retries and backoff.
     latencies: Lately,
 }
 
 impl Counters {
-    /// What was measured since this was last asked.
+    /// Returns the request latencies since the last call.
     #[must_use]
     pub fn take_latencies(&self) -> Latencies {
         self.latencies.take()
     }
 }
 
-/// A workload under way.
+/// A running workload.
 pub struct Workload {
     stop: Arc<AtomicBool>,
     workers: JoinSet<Ledger>,
-    /// What has happened so far.
+    /// Its statistics so far.
     pub counters: Arc<Counters>,
 }
 
-/// What to write.
+/// The size of a workload.
 #[derive(Clone, Copy, Debug)]
 pub struct Shape {
-    /// Writers, each with keys of its own.
+    /// Number of writers, each with its own keys.
     pub writers: usize,
-    /// Keys of all writers together.
+    /// Total number of keys.
     pub keys: usize,
     /// Length of each value in bytes.
     pub value_bytes: usize,
@@ -79,7 +79,7 @@ impl Shape {
 /// Connects as an application would, to `address` or `user:password@address`.
 ///
 /// # Errors
-/// When nothing answers at the address.
+/// Fails if nothing responds at the address.
 pub async fn connect(address: &str) -> anyhow::Result<ConnectionManager> {
     let client = Client::open(format!("redis://{address}/"))?;
     let config = ConnectionManagerConfig::new()
@@ -90,10 +90,10 @@ pub async fn connect(address: &str) -> anyhow::Result<ConnectionManager> {
         .with_context(|| format!("connecting to {}", address.rsplit('@').next().unwrap_or_default()))
 }
 
-/// Writes every key once; returns each with its writer.
+/// Writes every key once, and returns the ledger of each writer.
 ///
 /// # Errors
-/// When nothing answers, or a write fails in every try.
+/// Fails if nothing responds at an address. Failed writes are only counted.
 pub async fn load(addresses: &[String], shape: Shape, counters: &Arc<Counters>) -> anyhow::Result<Vec<Ledger>> {
     let mut writers = JoinSet::new();
     for writer in 0..shape.writers {
@@ -117,10 +117,10 @@ pub async fn load(addresses: &[String], shape: Shape, counters: &Arc<Counters>) 
 }
 
 impl Workload {
-    /// Starts reads and writes, half and half, on keys that were loaded.
+    /// Starts an even mix of reads and writes on the loaded keys.
     ///
     /// # Errors
-    /// When nothing answers.
+    /// Fails if nothing responds at an address.
     pub async fn start(
         addresses: &[String],
         shape: Shape,
@@ -149,10 +149,10 @@ impl Workload {
         Ok(Self { stop, workers, counters })
     }
 
-    /// Ends the workload once every request under way is answered.
+    /// Stops the workload after all requests in flight have completed.
     ///
     /// # Errors
-    /// When a worker panicked.
+    /// Fails if a worker panicked.
     pub async fn stop(mut self) -> anyhow::Result<Ledger> {
         self.stop.store(true, Ordering::Relaxed);
         let mut all = Ledger::default();
@@ -163,10 +163,10 @@ impl Workload {
     }
 }
 
-/// Reads every acknowledged key back.
+/// Reads back every acknowledged key.
 ///
 /// # Errors
-/// When nothing answers.
+/// Fails if the cluster does not respond.
 pub async fn verify(addresses: &[String], ledger: &Ledger) -> anyhow::Result<Tally> {
     let counters = Counters::default();
     let mut tally = Tally::default();
@@ -217,7 +217,7 @@ async fn check(connection: &mut ConnectionManager, ledger: &Ledger, key: &str, c
     }
 }
 
-/// Sends a request, and again if it fails, as stock clients do; `None` when every try failed.
+/// Sends a request with retries, as standard clients do. Returns `None` if every attempt failed.
 pub async fn request<T: FromRedisValue>(
     connection: &mut ConnectionManager,
     command: &Cmd,

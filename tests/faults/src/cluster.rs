@@ -1,4 +1,4 @@
-//! A ring of real nodes in the sandbox, started and ended by hand; this program stands in for the operator.
+//! A ring of real nodes in the sandbox. The scenarios start and stop the nodes, and this program acts as the operator.
 
 use crate::process;
 use crate::sandbox::{self, Disk, Family, Net};
@@ -21,36 +21,36 @@ use uuid::Uuid;
 const CLUSTER: Uuid = Uuid::from_u128(7);
 const PARTITIONS: u32 = 64;
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a ring may take to be whole again after the last fault.
+/// Maximum time for a ring to recover after the last fault.
 const SETTLE_MAX: Duration = Duration::from_secs(90);
-/// Small, for disks that are.
+/// A small reserve, because the disks are small.
 const DISK_RESERVE_BYTES: &str = "33554432";
 
-/// What all scenarios share.
+/// The environment that all scenarios share.
 pub struct Site {
-    /// The node's program.
+    /// The node binary.
     pub program: PathBuf,
-    /// That of an earlier release.
+    /// The node binary of an earlier release.
     pub released: Option<PathBuf>,
-    /// A bug that is planted in it.
+    /// The deliberate bug to enable in the nodes.
     pub planted: Option<String>,
-    /// By ordinal. Made once: a network of a node that was killed is gone only some time after.
+    /// The IPv4 networks, by ordinal. They are reused, because the network of a killed node takes some time to disappear.
     nets: Vec<Rc<Net>>,
-    /// The same with IPv6.
+    /// The IPv6 networks, by ordinal.
     nets_of_ipv6: Vec<Rc<Net>>,
 }
 
 impl Site {
-    /// A place for rings of this program.
+    /// Creates an environment for rings of this binary.
     #[must_use]
     pub fn new(program: PathBuf, released: Option<PathBuf>, planted: Option<String>) -> Self {
         Self { program, released, planted, nets: Vec::new(), nets_of_ipv6: Vec::new() }
     }
 
-    /// Whole networks for so many nodes.
+    /// Returns a network without faults for each of `nodes` nodes.
     ///
     /// # Errors
-    /// Those of `ip` and `iptables`.
+    /// Fails if `ip` or `iptables` fails.
     pub fn networks(&mut self, nodes: usize, family: Family) -> anyhow::Result<Vec<Rc<Net>>> {
         let nets = match family {
             Family::V4 => &mut self.nets,
@@ -64,15 +64,15 @@ impl Site {
     }
 }
 
-/// What a node is started under.
+/// The wrapper under which a node runs.
 #[derive(Clone, Debug, Default)]
 pub enum Under {
-    /// Nothing.
+    /// No wrapper.
     #[default]
     Nothing,
-    /// `strace`, which does this to system calls of the node: an expression for `--inject`.
+    /// `strace`, which injects faults into the node's system calls. Contains the expression for `--inject`.
     Strace(String),
-    /// A wall clock that [`Cluster::set_clock`] sets.
+    /// A fake wall clock, which [`Cluster::set_clock`] sets.
     Clock,
 }
 
@@ -87,7 +87,7 @@ pub struct Node {
 }
 
 impl Node {
-    /// Where the program that [appends](crate::plain) does so.
+    /// Returns the file to which the [control program](crate::plain) appends.
     #[must_use]
     pub fn plain_file(&self) -> PathBuf {
         self.disk.mount.join("plain")
@@ -96,25 +96,25 @@ impl Node {
 
 /// The ring.
 pub struct Cluster {
-    /// What nodes are started with from now on.
+    /// The binary with which nodes are started from now on.
     pub program: PathBuf,
-    /// The program of today.
+    /// The binary of the current version.
     pub today: PathBuf,
     planted: Option<String>,
     place: PathBuf,
-    /// By ordinal.
+    /// The nodes, by ordinal.
     pub nodes: Vec<Node>,
-    /// The data level that is requested. `None`: the newest for a new ring.
+    /// The requested data level. `None`: the newest for a new ring.
     pub level: Option<u32>,
-    /// All run, whatever befalls them.
+    /// The planner's state. It counts all nodes as running, regardless of faults.
     processes: Processes,
 }
 
 impl Cluster {
-    /// Starts a node of this program in each of these networks, with n = 3, r = w = 2, and waits until they serve.
+    /// Starts a node with this binary in each network, with n = 3 and r = w = 2, and waits until all are serving.
     ///
     /// # Errors
-    /// When they do not come up.
+    /// Fails if the nodes do not start.
     pub async fn start(site: &Site, program: &Path, place: &Path, nets: Vec<Rc<Net>>) -> anyhow::Result<Self> {
         let node = |(ordinal, net)| {
             let disk = Disk::new(place, ordinal)?;
@@ -132,10 +132,10 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Replaces the ring by an empty one of a data level.
+    /// Replaces the ring with an empty one at the given data level.
     ///
     /// # Errors
-    /// When it does not come up.
+    /// Fails if the new ring does not start.
     pub async fn recreate_at_level(&mut self, level: u32) -> anyhow::Result<()> {
         (0..self.nodes.len()).try_for_each(|ordinal| self.kill(ordinal))?;
         std::fs::remove_file(self.place.join("ring.json"))?;
@@ -148,7 +148,7 @@ impl Cluster {
         self.settle().await
     }
 
-    /// `host:port` for Redis clients of some nodes.
+    /// Returns the Redis `host:port` of each of these nodes.
     #[must_use]
     pub fn addresses(&self, ordinals: &[usize]) -> Vec<String> {
         ordinals.iter().map(|&ordinal| self.nodes[ordinal].net.at(6379)).collect()
@@ -157,14 +157,14 @@ impl Cluster {
     /// Starts a node's process.
     ///
     /// # Errors
-    /// When it runs already, or cannot be started.
+    /// Fails if it is already running, or cannot be started.
     pub fn spawn(&mut self, ordinal: usize, under: &Under) -> anyhow::Result<()> {
         let node = &mut self.nodes[ordinal];
         ensure!(node.child.is_none(), "{} runs already", node.name);
         let mut command = match under {
             Under::Strace(inject) => {
                 let mut command = node.net.command("strace");
-                // -D: the node is this program's child, not strace's.
+                // With -D, the node is a child of this program instead of strace.
                 command.args(["-D", "-f", "-qq", "-o", "/dev/null", "-e", "trace=fdatasync,fsync"]);
                 command.arg(format!("--inject={inject}")).arg(&self.program);
                 command
@@ -173,7 +173,8 @@ impl Cluster {
                 let mut command = node.net.command(&self.program.to_string_lossy());
                 command.env("LD_PRELOAD", sandbox::clock_library()?).env("FAKETIME_NO_CACHE", "1");
                 command.env("FAKETIME_TIMESTAMP_FILE", clock_of(&self.place, &node.name));
-                // Timers and time-outs go on as they were; libfaketime calls it by either name.
+                // Leave the monotonic clock alone, so that timers and timeouts are unaffected. libfaketime uses either variable
+                // name.
                 command.env("DONT_FAKE_MONOTONIC", "1").env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
                 command
             }
@@ -186,10 +187,10 @@ impl Cluster {
         Ok(())
     }
 
-    /// Starts, in a node's place, a program that [appends](crate::plain) to a file on the node's disk. Returns what it says.
+    /// Starts the [control program](crate::plain) instead of a node, to append to a file on the node's disk. Returns its output.
     ///
     /// # Errors
-    /// When something runs there already, or it cannot be started.
+    /// Fails if a process is already running for the node, or the program cannot be started.
     pub fn spawn_plain(&mut self, ordinal: usize) -> anyhow::Result<ChildStdout> {
         let node = &mut self.nodes[ordinal];
         ensure!(node.child.is_none(), "{} runs already", node.name);
@@ -199,10 +200,10 @@ impl Cluster {
         child.stdout.take().context("its output is not at hand")
     }
 
-    /// From now on the wall clock of a node that was started [under](Under::Clock) this one is off by so many seconds.
+    /// Sets the offset, in seconds, of the wall clock of a node that was started with a [fake clock](Under::Clock).
     ///
     /// # Errors
-    /// Those of writing a file.
+    /// Fails if the offset file cannot be written.
     pub fn set_clock(&self, ordinal: usize, seconds: i64) -> anyhow::Result<()> {
         Ok(std::fs::write(clock_of(&self.place, &self.nodes[ordinal].name), format!("{seconds:+}\n"))?)
     }
@@ -210,7 +211,7 @@ impl Cluster {
     /// Sends a signal to a node's process.
     ///
     /// # Errors
-    /// When it does not run.
+    /// Fails if the node is not running.
     pub fn signal(&self, ordinal: usize, signal: Signal) -> anyhow::Result<()> {
         Ok(kill(self.pid(ordinal)?, signal)?)
     }
@@ -220,25 +221,25 @@ impl Cluster {
         Ok(Pid::from_raw(i32::try_from(child.id())?))
     }
 
-    /// Ends a node's process without a warning.
+    /// Kills a node's process with SIGKILL.
     ///
     /// # Errors
-    /// When it does not run.
+    /// Fails if the node is not running.
     pub fn kill(&mut self, ordinal: usize) -> anyhow::Result<()> {
         let mut child = self.nodes[ordinal].child.take().context("the node does not run")?;
-        // It may have ended by itself.
+        // It may have exited already.
         let _ = child.kill();
         child.wait()?;
         Ok(())
     }
 
-    /// The power of these nodes fails, and comes back: their processes are gone, and on their disks is what was synced.
+    /// Emulates a power failure of these nodes: their processes are killed, and their disks retain only synced data.
     ///
     /// # Errors
-    /// When one of them does not run, and those of their disks.
+    /// Fails if one of the nodes is not running, or a disk operation fails.
     pub fn lose_power(&mut self, ordinals: &[usize]) -> anyhow::Result<()> {
-        // Who has no power is told nothing any more. Taking a disk down takes some milliseconds, and a sync that is under
-        // way meanwhile may end well without its data being on the disk.
+        // Stop the processes first. Shutting down a file system takes some milliseconds, during which a sync may report success
+        // although its data is not on the disk.
         for &ordinal in ordinals {
             self.signal(ordinal, Signal::SIGSTOP)?;
         }
@@ -253,10 +254,10 @@ impl Cluster {
         Ok(())
     }
 
-    /// Waits until a node's process has ended by itself.
+    /// Waits until a node's process exits by itself.
     ///
     /// # Errors
-    /// When it has not for half a minute.
+    /// Fails if it is still running after 30 seconds.
     pub async fn ended(&mut self, ordinal: usize) -> anyhow::Result<()> {
         let began = Instant::now();
         while began.elapsed() < Duration::from_secs(30) {
@@ -270,10 +271,10 @@ impl Cluster {
         bail!("{} goes on", self.nodes[ordinal].name)
     }
 
-    /// What a node says of itself.
+    /// Queries a node's status.
     ///
     /// # Errors
-    /// When it does not answer.
+    /// Fails if the node does not respond.
     pub async fn status(&self, ordinal: usize) -> anyhow::Result<NodeStatus> {
         Ok(self.control(ordinal).await?.status(StatusRequest {}).await?.into_inner())
     }
@@ -284,11 +285,11 @@ impl Cluster {
         Ok(ControlClient::new(endpoint.connect().await?).max_decoding_message_size(64 << 20))
     }
 
-    /// Waits until all nodes have the same ring, reach each other, owe each other nothing, and hold what the ring says;
-    /// publishes what has to be published for that, as the operator would.
+    /// Waits until all nodes have the same ring, reach each other, have no pending hints, and store their partitions. Publishes
+    /// new rings as needed, as the operator would.
     ///
     /// # Errors
-    /// When that takes too long; with what is missing.
+    /// Fails with the unmet condition if that takes too long.
     pub async fn settle(&mut self) -> anyhow::Result<()> {
         let began = Instant::now();
         loop {
@@ -300,7 +301,7 @@ impl Cluster {
         }
     }
 
-    /// One look, and the next ring if one is due; an error names what is missing still.
+    /// Reconciles once, and publishes the next ring if one is due. The error names the condition that is still unmet.
     async fn step(&mut self) -> anyhow::Result<()> {
         let mut statuses = Vec::new();
         for ordinal in 0..self.nodes.len() {
@@ -351,15 +352,15 @@ impl Cluster {
         Ok(())
     }
 
-    /// The ring that was published last.
+    /// Returns the most recently published ring.
     ///
     /// # Errors
-    /// When there is none.
+    /// Fails if there is none.
     pub fn published(&self) -> anyhow::Result<&Ring> {
         self.processes.ring.as_deref().context("no ring was published")
     }
 
-    /// The last lines of a node's log.
+    /// Returns the last lines of a node's log.
     #[must_use]
     pub fn log(&self, ordinal: usize) -> String {
         let text = std::fs::read_to_string(log_of(&self.place, &self.nodes[ordinal].name)).unwrap_or_default();
@@ -389,7 +390,7 @@ fn serve(command: &mut Command, node: &Node, place: &Path) -> anyhow::Result<Chi
     let log = OpenOptions::new().create(true).append(true).open(log_of(place, &node.name))?;
     command.arg("serve").arg("--data-dir").arg(node.disk.mount.join("data"));
     command.args(["--cluster", &CLUSTER.to_string(), "--name", &node.name]);
-    // These networks are used by nothing else.
+    // Safe, because nothing else uses these networks.
     command.arg("--insecure").arg("--ring-file").arg(place.join("ring.json"));
     for (name, port) in [("resp", 6379), ("grpc", 7379), ("peer", 7400), ("http", 9090)] {
         command.arg(format!("--{name}")).arg(node.net.at(port));

@@ -1,4 +1,4 @@
-//! Clients that write and read under faults, and whether what they were answered holds.
+//! Clients that write and read during faults, and the check that acknowledged writes are not lost.
 
 use crate::cluster::Cluster;
 use annulus_tests::ledger::{Ledger, Verdict};
@@ -12,62 +12,63 @@ use std::time::{Duration, Instant};
 
 const SHAPE: Shape = Shape { writers: 8, keys: 800, value_bytes: 600 };
 const PAUSE: Duration = Duration::from_millis(3);
-/// How long replicas may take to be equal once nothing fails any more.
+/// Maximum time for replicas to converge after the last fault.
 const EQUAL_MAX: Duration = Duration::from_secs(60);
 const REPLY_MAX: Duration = Duration::from_secs(10);
 
-/// Clients at work.
+/// The running clients.
 pub struct Load {
     workload: Workload,
 }
 
-/// What came of a scenario.
+/// The results of a scenario.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Outcome {
-    /// Requests answered.
+    /// Successful requests.
     pub requests: u64,
-    /// Requests that failed in every try; of clients of nodes that failed themselves, mostly.
+    /// Requests that failed in every attempt. Most come from clients of the faulty nodes.
     pub failed: u64,
-    /// The longest that a request took, tries and pauses included, in milliseconds.
+    /// Maximum latency of a request, including retries and backoff, in milliseconds.
     pub longest_ms: f64,
     /// Keys with an acknowledged write.
     pub acknowledged: u64,
-    /// Keys whose last acknowledged write is gone, at any node.
+    /// Keys whose last acknowledged write is missing on any node.
     pub lost: u64,
-    /// Keys with a value that was never written, at any node.
+    /// Keys that have a value that was never written, on any node.
     pub invented: u64,
-    /// Reads that missed what had been acknowledged before, while things were broken: with r + w > n no read does,
-    /// unless fallbacks stood in for holders.
+    /// Reads during the faults that missed an acknowledged write. With r + w > n, this is possible only if fallbacks substituted
+    /// for replicas.
     pub stale: u64,
 }
 
 impl Load {
-    /// Writes every key once, then begins.
+    /// Writes every key once, and then starts the clients.
     ///
     /// # Errors
-    /// When the ring does not answer.
+    /// Fails if the ring does not respond.
     pub async fn start(cluster: &Cluster, clients_of: &[usize]) -> anyhow::Result<Self> {
         let addresses = cluster.addresses(clients_of);
         let ledgers = workload::load(&addresses, SHAPE, &Arc::new(Counters::default())).await?;
         Ok(Self { workload: Workload::start(&addresses, SHAPE, ledgers, PAUSE).await? })
     }
 
-    /// Requests answered so far.
+    /// Returns the number of successful requests so far.
     #[must_use]
     pub fn requests(&self) -> u64 {
         self.workload.counters.requests.load(Ordering::Relaxed)
     }
 
-    /// The longest that a request took since this was last asked, in milliseconds.
+    /// Returns the maximum request latency since the last call, in milliseconds.
     #[must_use]
     pub fn longest_ms(&self) -> f64 {
         self.workload.counters.take_latencies().quantile_ms(1.0)
     }
 
-    /// Ends the clients, waits until the ring is whole, and reads everything back: by quorum, then at each node by itself.
+    /// Stops the clients, waits until the ring has recovered, and reads all keys back: first with a quorum, then from each node
+    /// individually.
     ///
     /// # Errors
-    /// When the ring does not become whole, or a replica stays behind.
+    /// Fails if the ring does not recover, or the keys cannot be read.
     pub async fn judge(self, cluster: &mut Cluster) -> anyhow::Result<Outcome> {
         let counters = self.workload.counters.clone();
         let ledger = self.workload.stop().await?;
@@ -92,17 +93,18 @@ impl Load {
     }
 }
 
-/// Connects a client that outwaits a failover. By default it would give up a request after 500 ms, before another holder has it.
+/// Connects a client whose timeout outlasts a failover. The default of 500 ms would expire before another replica takes over the
+/// request.
 ///
 /// # Errors
-/// When nothing answers at the address.
+/// Fails if nothing responds at the address.
 pub async fn connect(address: &str) -> RedisResult<MultiplexedConnection> {
     let config =
         AsyncConnectionConfig::new().set_connection_timeout(Some(REPLY_MAX)).set_response_timeout(Some(REPLY_MAX));
     redis::Client::open(format!("redis://{address}/"))?.get_multiplexed_async_connection_with_config(&config).await
 }
 
-/// Waits until each of three nodes by itself has what was acknowledged; how many keys do not at the end.
+/// Waits until each of three nodes has all acknowledged writes locally. Returns the final numbers of lost and invented keys.
 async fn until_equal(cluster: &Cluster, ledger: &Ledger) -> anyhow::Result<(u64, u64)> {
     let began = Instant::now();
     loop {
@@ -119,7 +121,7 @@ async fn until_equal(cluster: &Cluster, ledger: &Ledger) -> anyhow::Result<(u64,
     }
 }
 
-/// Reads all keys at one node without asking another.
+/// Reads all keys from one node with r = 1. Returns the numbers of lost and invented keys.
 async fn alone(address: &str, ledger: &Ledger) -> anyhow::Result<(u64, u64)> {
     let mut connection = connect(address).await?;
     let mut consistency = redis::cmd("ANNULUS");

@@ -1,5 +1,5 @@
-//! Real nodes, each with a network and a disk of its own, which are broken while clients write and read. Nothing that was
-//! acknowledged may be lost, and nothing invented.
+//! Injects faults into real nodes, each with its own network and disk, while clients write and read. No acknowledged write may be
+//! lost, and no value may appear that was never written.
 
 mod cluster;
 mod load;
@@ -21,25 +21,26 @@ use std::time::Instant;
 #[derive(Parser)]
 #[command(name = "annulus-faults", about, version)]
 struct Arguments {
-    /// Scenarios to run; all if absent.
+    /// Scenarios to run (default: all).
     names: Vec<String>,
-    /// Only those of the short set.
+    /// Run only the scenarios of the short set.
     #[arg(long)]
     short: bool,
-    /// Say what there is, and run nothing.
+    /// List the scenarios without running them.
     #[arg(long)]
     list: bool,
-    /// The node's program; the one beside this if absent.
+    /// The node binary (default: the one next to this binary).
     #[arg(long)]
     node: Option<PathBuf>,
-    /// The node's program of an earlier release, which a ring is upgraded from: for the scenario `upgrade`, which is left out
-    /// without it.
+    /// The node binary of an earlier release, from which the scenario `upgrade` upgrades a ring. Without it, that scenario is
+    /// skipped.
     #[arg(long)]
     released: Option<PathBuf>,
-    /// A bug to put into the nodes, which must be found: their program is one built with the feature `planted`.
+    /// A deliberate bug to enable in the nodes, which the scenarios must detect. Requires a node binary built with the feature
+    /// `planted`.
     #[arg(long, value_name = "BUG")]
     planted: Option<String>,
-    /// Append to this file until killed: the plain program of `power-loss-plain`.
+    /// Append to this file until killed. This is the control program of `power-loss-plain`.
     #[arg(long, hide = true)]
     append: Option<PathBuf>,
 }
@@ -48,7 +49,7 @@ fn main() -> ExitCode {
     match start(Arguments::parse()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            // Without a backtrace, behind which the end of a log would not show it.
+            // Omit the backtrace, which would push the error out of the tail of the log.
             eprintln!("Error: {error:#}");
             ExitCode::FAILURE
         }

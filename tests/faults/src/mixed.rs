@@ -1,5 +1,5 @@
-//! Clients that use what applications use: values, counters, sets, hashes, lists, transactions and locks. One whose node ends
-//! goes on at another, as behind a Service, so that no request may fail.
+//! Clients with a typical application workload: strings, counters, sets, hashes, lists, transactions and locks. If a client's
+//! node stops, the client continues on another, as it would behind a Service, so no request may fail.
 
 use crate::cluster::Cluster;
 use crate::load::{Outcome, connect};
@@ -14,27 +14,27 @@ use tokio::task::JoinSet;
 
 const CLIENTS: u64 = 9;
 const PAUSE: Duration = Duration::from_millis(3);
-/// Tries of one request before it counts as failed, and how much longer each pause between them is: as stock clients have them.
+/// Attempts before a request counts as failed, and the increase of the backoff after each. Both are as in standard clients.
 const TRIES_MAX: u32 = 4;
 const TRY_PAUSE: Duration = Duration::from_millis(100);
-/// How long replicas may take to be equal once nothing fails any more.
+/// Maximum time for replicas to converge after the last fault.
 const EQUAL_MAX: Duration = Duration::from_secs(60);
-/// Gives a lock back if it is still the client's.
+/// Releases a lock if the client still holds it.
 const GIVE_BACK: &str =
     "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('del', KEYS[1]) end return 0";
 
-/// Clients at work.
+/// The running clients.
 pub struct Mixed {
     stop: Arc<AtomicBool>,
     clients: JoinSet<anyhow::Result<Client>>,
 }
 
-/// What has to be there in the end.
+/// The expected final state.
 #[derive(Default)]
 struct Expected {
-    /// By key and, of a hash, field: from the sum of what was answered to the sum of what was sent.
+    /// The allowed range of each number, by key and hash field: from the acknowledged sum to the sum of all attempts.
     numbers: BTreeMap<(String, String), (u64, u64)>,
-    /// By set or list: members, and whether they are there still.
+    /// The members of each set or list, and whether each should still be present.
     members: BTreeMap<String, BTreeMap<String, bool>>,
 }
 
@@ -50,7 +50,7 @@ struct Client {
 }
 
 impl Mixed {
-    /// Begins.
+    /// Starts the clients.
     #[must_use]
     pub fn start(cluster: &Cluster) -> Self {
         let ordinals: Vec<usize> = (0..cluster.nodes.len()).collect();
@@ -73,10 +73,10 @@ impl Mixed {
         Self { stop, clients }
     }
 
-    /// Ends the clients, waits until the ring is whole, and looks at each node by itself for what was answered.
+    /// Stops the clients, waits until the ring has recovered, and checks that each node individually has all acknowledged writes.
     ///
     /// # Errors
-    /// When the ring does not become whole, or a lock had two holders.
+    /// Fails if the ring does not recover, or a lock had two holders.
     pub async fn judge(mut self, cluster: &mut Cluster) -> anyhow::Result<Outcome> {
         self.stop.store(true, Ordering::Relaxed);
         let (mut expected, mut outcome) = (Expected::default(), Outcome::default());
@@ -111,13 +111,13 @@ impl Mixed {
 }
 
 impl Expected {
-    /// A request that adds was sent so many times, and answered or not.
+    /// Records an increment that was sent `sent` times, and whether it was acknowledged.
     fn add(&mut self, key: &str, field: &str, answered: bool, sent: u32) {
         let sum = self.numbers.entry((key.to_owned(), field.to_owned())).or_default();
         *sum = (sum.0 + u64::from(answered), sum.1 + u64::from(sent));
     }
 
-    /// A request that replaces was answered or not.
+    /// Records an overwrite, and whether it was acknowledged.
     fn set(&mut self, key: &str, field: &str, number: u64, answered: bool) {
         let kept = self.numbers.entry((key.to_owned(), field.to_owned())).or_default();
         *kept = (if answered { number } else { kept.0 }, number);
@@ -133,7 +133,7 @@ impl Expected {
         }
     }
 
-    /// What a node by itself lacks, and what it has that nobody has written or that was removed.
+    /// Counts the values that a node lacks locally, and those that it has although they were never written or were removed.
     async fn missed_at(&self, address: &str) -> anyhow::Result<(u64, u64)> {
         let mut node = connect(address).await?;
         let alone = redis::cmd("ANNULUS").arg("CONSISTENCY").arg(1).arg(2).arg("SLOPPY").clone();
@@ -175,7 +175,7 @@ impl Client {
         }
     }
 
-    /// One use after the other.
+    /// Runs one step of the workload, cycling through the kinds of commands.
     async fn step(&mut self, step: u64) -> anyhow::Result<()> {
         let number = self.number;
         match step % 8 {
@@ -200,7 +200,7 @@ impl Client {
             6 => {
                 let key = format!("count:{number}");
                 self.count(&key).await;
-                // Changes the same object, and leaves the number as it is.
+                // Modifies the same object without changing the number.
                 self.ask::<Value>(&[command("EXPIRE", &key, &["100000"])]).await;
             }
             _ => self.value(step).await,
@@ -232,7 +232,7 @@ impl Client {
         }
     }
 
-    /// Two counters that are always the same.
+    /// Increments two counters in one transaction, and checks that they are equal.
     async fn transaction(&mut self) -> anyhow::Result<()> {
         let keys = ["a", "b"].map(|which| format!("{{pair:{}}}:{which}", self.number / 2));
         let [one, other] = &keys;
@@ -244,7 +244,7 @@ impl Client {
         Ok(())
     }
 
-    /// Reads a number and writes the next while it holds a lock: none is written twice.
+    /// Reads a number and writes the next one while holding a lock, so that no increment is lost.
     async fn locked(&mut self) -> anyhow::Result<()> {
         let number = self.number / 3;
         let (lock, key, owner) = (format!("lock:{number}"), format!("locked:{number}"), self.number.to_string());
@@ -252,7 +252,7 @@ impl Client {
         let is_mine = match taken {
             (Some(Some(_)), _) => true,
             (Some(None), 1) => false,
-            // An earlier try may have taken it.
+            // An earlier attempt may have acquired the lock.
             _ => self.ask::<Option<String>>(&[command("GET", &lock, &[])]).await.0 == Some(Some(owner.clone())),
         };
         if !is_mine {
@@ -269,8 +269,8 @@ impl Client {
         Ok(())
     }
 
-    /// Sends commands in one go until there is an answer to the last, at one node after the other. Returns how often they were
-    /// sent, too.
+    /// Sends the commands as a pipeline, and retries on the next node after an error. Returns the reply to the last command, and
+    /// the number of attempts.
     async fn ask<T: FromRedisValue>(&mut self, commands: &[Cmd]) -> (Option<T>, u32) {
         let begun = Instant::now();
         for sent in 1..=TRIES_MAX {

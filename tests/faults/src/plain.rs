@@ -1,5 +1,5 @@
-//! A program that does nothing but append to a file and sync it, and says how much is durable: what it has lost after a
-//! power failure was lost by the sandbox, or by the file system, and by no node.
+//! The control program: it only appends to a file, syncs it, and reports how much is durable. Any data that it loses in a power
+//! failure was lost by the sandbox or the file system, not by a node.
 
 use anyhow::Context;
 use std::fs::OpenOptions;
@@ -7,27 +7,27 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::path::Path;
 
 const RECORD_BYTES: usize = 1000;
-/// A sync makes up to so many records durable.
+/// Maximum number of records per sync.
 const RECORDS_MAX: u64 = 20;
 
 fn record(number: u64) -> Vec<u8> {
     number.to_le_bytes().repeat(RECORD_BYTES / 8)
 }
 
-/// How many records a file has from its beginning on. What comes behind is not one.
+/// Counts the valid records at the start of a file, ignoring anything after them.
 ///
 /// # Errors
-/// When the file cannot be read.
+/// Fails if the file cannot be read.
 pub fn records(path: &Path) -> anyhow::Result<u64> {
     let bytes = if path.exists() { std::fs::read(path)? } else { Vec::new() };
     let good = bytes.chunks(RECORD_BYTES).zip(0..).take_while(|(bytes, number)| **bytes == record(*number));
     Ok(good.count() as u64)
 }
 
-/// Goes on where the file ends, and prints after each sync how many records there are, until it is killed.
+/// Appends after the last valid record until it is killed, and prints the number of records after each sync.
 ///
 /// # Errors
-/// When the disk fails.
+/// Fails if the disk fails.
 pub fn append(path: &Path) -> anyhow::Result<()> {
     let mut number = records(path)?;
     let mut file = OpenOptions::new().create(true).append(true).open(path)?;
@@ -41,10 +41,10 @@ pub fn append(path: &Path) -> anyhow::Result<()> {
     }
 }
 
-/// The last that a program which appended has said, once it has ended: how many records are durable, of how many syncs.
+/// Parses the output of a terminated control program. Returns the number of durable records and the number of syncs.
 ///
 /// # Errors
-/// When it said something else.
+/// Fails if a line is not a number.
 pub fn said(output: impl Read) -> anyhow::Result<(u64, u64)> {
     let (mut durable, mut syncs) = (0, 0);
     for line in BufReader::new(output).lines() {

@@ -1,17 +1,17 @@
-//! Whether a process does anything any more.
+//! Detects when a process has completely stopped.
 
 use anyhow::bail;
 use nix::unistd::Pid;
 use std::time::{Duration, Instant};
 
 const STILL_MAX: Duration = Duration::from_secs(5);
-/// How often in a row it has to be seen still: under `strace` a thread is for moments at each system call.
+/// Number of consecutive checks that must find it stopped, because under `strace` a thread stops briefly at each system call.
 const LOOKS: u32 = 3;
 
-/// Waits until nothing of a process that was sent SIGSTOP runs in its own program any more.
+/// Waits until no thread of a process that was sent SIGSTOP executes user code any more.
 ///
 /// # Errors
-/// When it goes on, or is no more.
+/// Fails if the process keeps running, or no longer exists.
 pub fn until_it_stands_still(process: Pid) -> anyhow::Result<()> {
     let (began, mut looks) = (Instant::now(), 0);
     while looks < LOOKS {
@@ -24,13 +24,12 @@ pub fn until_it_stands_still(process: Pid) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Stopped threads do nothing, nor do dead ones; those in a system call that cannot be interrupted stop as soon as they come
-/// back from it.
+/// Whether all threads are stopped, dead, or in an uninterruptible system call, from which they stop as soon as they return.
 fn stands_still(process: Pid) -> std::io::Result<bool> {
     for task in std::fs::read_dir(format!("/proc/{process}/task"))? {
-        // A thread may end meanwhile.
+        // A thread may exit concurrently.
         let Ok(status) = std::fs::read_to_string(task?.path().join("stat")) else { continue };
-        // Behind the name, which may have anything in it.
+        // The state follows the command name, which may contain any character.
         let state = status.rsplit_once(") ").and_then(|(_, rest)| rest.chars().next());
         if !matches!(state, Some('T' | 't' | 'D' | 'Z' | 'X')) {
             return Ok(false);
@@ -46,11 +45,11 @@ mod tests {
     use std::process::Command;
 
     #[test]
-    fn a_process_stands_still_from_when_it_is_stopped() {
+    fn process_is_detected_as_stopped_after_sigstop() {
         let mut child = Command::new("sleep").arg("60").spawn().unwrap();
         let process = Pid::from_raw(i32::try_from(child.id()).unwrap());
         let began = Instant::now();
-        // It may have to wait for the disk to begin.
+        // At startup, the process may be blocked on the disk, which counts as stopped.
         while stands_still(process).unwrap() {
             assert!(began.elapsed() < STILL_MAX);
         }

@@ -1,8 +1,8 @@
-//! A place where networks and disks can be broken without anyone else noticing: a network namespace for each node, on a
-//! bridge that has no way out, and a file system of its own for each, in a file.
+//! A sandbox in which networks and disks can fail without affecting the machine. Each node has a network namespace, on a bridge
+//! without external connectivity, and its own file system in an image file.
 //!
-//! All of it is made inside namespaces of this program's own (see [`enter`]), so that it is gone when the program is,
-//! however it ended.
+//! Everything is created inside this program's private namespaces (see [`enter`]), so it disappears when the program exits for
+//! any reason.
 
 use anyhow::{Context, bail, ensure};
 use std::os::unix::fs::MetadataExt;
@@ -11,13 +11,13 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 const INSIDE: &str = "ANNULUS_FAULTS_INSIDE";
-/// As small as XFS may be, and never filled, but for the scenario that does.
+/// About the minimum size of an XFS file system. Only the disk-full scenarios fill it.
 const DISK_BYTES: &str = "400M";
 
-/// Restarts this program in namespaces of its own for network, mounts and processes, unless it runs in them already.
+/// Re-executes this program in private network, mount and PID namespaces, unless it already runs in them.
 ///
 /// # Errors
-/// When that is not allowed: it takes root.
+/// Fails without root privileges.
 pub fn enter() -> anyhow::Result<()> {
     if std::env::var_os(INSIDE).is_some() {
         std::fs::create_dir_all("/run/netns")?;
@@ -25,7 +25,7 @@ pub fn enter() -> anyhow::Result<()> {
         run("ip", &["link", "set", "lo", "up"])?;
         run("ip", &["link", "add", "ring", "type", "bridge"])?;
         run("ip", &["addr", "add", "10.199.0.1/24", "dev", "ring"])?;
-        // A machine without IPv6 can do all the rest.
+        // Ignore errors: a machine without IPv6 can still run the other scenarios.
         let _ = run("ip", &["addr", "add", "fd00:199::1/64", "dev", "ring", "nodad"]);
         return run("ip", &["link", "set", "ring", "up"]);
     }
@@ -41,10 +41,10 @@ pub fn enter() -> anyhow::Result<()> {
     Err(error).context("unshare")
 }
 
-/// Runs a program to its end.
+/// Runs a program to completion.
 ///
 /// # Errors
-/// When it cannot be started, or failed; with what it said.
+/// Fails if the program cannot be started, or with its error output if it fails.
 pub fn run(program: &str, arguments: &[&str]) -> anyhow::Result<()> {
     let output = Command::new(program).args(arguments).stdin(Stdio::null()).output();
     let output = output.with_context(|| format!("{program} is missing; `make faults` installs it"))?;
@@ -54,10 +54,10 @@ pub fn run(program: &str, arguments: &[&str]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The library that makes a program's clock another.
+/// Returns the path of libfaketime, which fakes a program's clock.
 ///
 /// # Errors
-/// When it is not installed.
+/// Fails if it is not installed.
 pub fn clock_library() -> anyhow::Result<PathBuf> {
     let folders = std::fs::read_dir("/usr/lib")?.filter_map(Result::ok);
     let mut found =
@@ -65,12 +65,12 @@ pub fn clock_library() -> anyhow::Result<PathBuf> {
     found.next().context("libfaketime is missing; `make faults` installs it")
 }
 
-/// How nodes find each other.
+/// The IP family over which nodes communicate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Family {
-    /// By IPv4 alone.
+    /// IPv4 only.
     V4,
-    /// By IPv6 alone.
+    /// IPv6 only.
     V6,
 }
 
@@ -83,10 +83,10 @@ pub struct Net {
 }
 
 impl Net {
-    /// Makes the network of a node.
+    /// Creates the network of a node.
     ///
     /// # Errors
-    /// Those of `ip`.
+    /// Fails if `ip` fails.
     pub fn new(ordinal: usize, family: Family) -> anyhow::Result<Self> {
         let (address, prefix, mark) = match family {
             Family::V4 => (format!("10.199.0.{}", 10 + ordinal), 24, 'a'),
@@ -98,14 +98,14 @@ impl Net {
         run("ip", &["link", "set", &outer, "master", "ring", "up"])?;
         let net = Self { name, address };
         let address = format!("{}/{prefix}", net.address);
-        // Without looking whether another has it, the address can be used at once.
+        // Skip duplicate address detection, so that the address is usable immediately.
         net.run("ip", &["addr", "add", &address, "dev", &inner, "nodad"])?;
         net.run("ip", &["link", "set", &inner, "up"])?;
         net.run("ip", &["link", "set", "lo", "up"])?;
         Ok(net)
     }
 
-    /// A port of this node, as clients and other nodes write it.
+    /// Returns the `host:port` of one of this node's ports.
     #[must_use]
     pub fn at(&self, port: u16) -> String {
         if self.address.contains(':') {
@@ -115,7 +115,7 @@ impl Net {
         }
     }
 
-    /// A command in this network. Mounts stay those of this program, so that a disk can be taken away.
+    /// Returns a command that runs in this network. It shares this program's mount namespace, so that its disk can be unmounted.
     #[must_use]
     pub fn command(&self, program: &str) -> Command {
         let mut command = Command::new("nsenter");
@@ -129,18 +129,18 @@ impl Net {
         run("nsenter", &arguments)
     }
 
-    /// Nothing that this address sends arrives here any more.
+    /// Drops all incoming packets from this address.
     ///
     /// # Errors
-    /// Those of `iptables`.
+    /// Fails if `iptables` fails.
     pub fn refuse(&self, address: &str) -> anyhow::Result<()> {
         self.run("iptables", &["-w", "-A", "INPUT", "-s", address, "-j", "DROP"])
     }
 
-    /// Everything arrives again.
+    /// Stops dropping packets.
     ///
     /// # Errors
-    /// Those of `iptables`.
+    /// Fails if `iptables` fails.
     pub fn heal(&self) -> anyhow::Result<()> {
         self.run("iptables", &["-w", "-F", "INPUT"])
     }
@@ -155,10 +155,10 @@ pub struct Disk {
 }
 
 impl Disk {
-    /// Makes an empty disk.
+    /// Creates an empty disk.
     ///
     /// # Errors
-    /// Those of `mkfs.xfs` and `mount`.
+    /// Fails if `mkfs.xfs` or `mount` fails.
     pub fn new(place: &Path, ordinal: usize) -> anyhow::Result<Self> {
         let disk =
             Self { image: place.join(format!("disk-{ordinal}")), mount: place.join(format!("node-{ordinal}")) };
@@ -182,48 +182,48 @@ impl Disk {
         run("umount", &[&self.mount.to_string_lossy()])
     }
 
-    /// The power fails: what was not synced is not there, not even what the file system has only in its log's buffers.
-    /// Whoever uses the disk gets errors from now on, or believes that a sync which was under way went well: who shall not,
-    /// has to [stand still](crate::process::until_it_stands_still) before.
+    /// Emulates a power failure: all unsynced data is lost, including the file system's log buffers. Processes that use the disk
+    /// get errors from now on, but a sync in flight may falsely report success. To prevent that, [stop
+    /// them](crate::process::until_it_stands_still) first.
     ///
     /// # Errors
-    /// Those of `xfs_io`.
+    /// Fails if `xfs_io` fails.
     pub fn lose_power(&self) -> anyhow::Result<()> {
         run("xfs_io", &["-x", "-c", "shutdown", &self.mount.to_string_lossy()])
     }
 
-    /// The power is back: the file system recovers from its log. Nobody may use the disk meanwhile.
+    /// Remounts the file system, which recovers from its log. The disk must not be in use.
     ///
     /// # Errors
-    /// Those of `umount` and `mount`.
+    /// Fails if `umount` or `mount` fails.
     pub fn restore_power(&self) -> anyhow::Result<()> {
         self.unmount()?;
         self.mount()
     }
 
-    /// A new, empty disk in its place. Nobody may use it meanwhile.
+    /// Replaces the disk with an empty one. The disk must not be in use.
     ///
     /// # Errors
-    /// Those of `umount`, `mkfs.xfs` and `mount`.
+    /// Fails if `umount`, `mkfs.xfs` or `mount` fails.
     pub fn replace(&self) -> anyhow::Result<()> {
         self.unmount()?;
         self.make()
     }
 
-    /// Keeps a copy of everything on it. Nobody may use it meanwhile.
+    /// Takes a snapshot of the disk. The disk must not be in use.
     ///
     /// # Errors
-    /// Those of `cp`.
+    /// Fails if `cp` fails.
     pub fn snapshot(&self) -> anyhow::Result<()> {
         self.unmount()?;
         run("cp", &["--sparse=always", &self.image.to_string_lossy(), &self.kept().to_string_lossy()])?;
         self.mount()
     }
 
-    /// Puts the copy back. Nobody may use it meanwhile.
+    /// Restores the snapshot. The disk must not be in use.
     ///
     /// # Errors
-    /// When there is no copy.
+    /// Fails if there is no snapshot.
     pub fn roll_back(&self) -> anyhow::Result<()> {
         self.unmount()?;
         std::fs::rename(self.kept(), &self.image)?;
@@ -234,10 +234,10 @@ impl Disk {
         self.image.with_extension("kept")
     }
 
-    /// Fills it but for so many MiB.
+    /// Fills the disk until only `mib` MiB are free.
     ///
     /// # Errors
-    /// When it cannot be asked how full it is.
+    /// Fails if the free space cannot be determined.
     pub fn fill_but(&self, mib: u64) -> anyhow::Result<()> {
         let stat = nix::sys::statvfs::statvfs(&self.mount)?;
         let free = stat.blocks_available() * stat.fragment_size();
@@ -245,10 +245,10 @@ impl Disk {
         run("fallocate", &["-l", &bytes, &self.ballast().to_string_lossy()])
     }
 
-    /// Takes away what [`fill_but`](Self::fill_but) has put there.
+    /// Deletes the file that [`fill_but`](Self::fill_but) has created.
     ///
     /// # Errors
-    /// When it is not there.
+    /// Fails if that file does not exist.
     pub fn make_room(&self) -> anyhow::Result<()> {
         Ok(std::fs::remove_file(self.ballast())?)
     }

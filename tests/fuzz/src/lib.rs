@@ -1,23 +1,23 @@
-//! What the fuzz tests of all crates share. Only tests depend on this crate.
+//! Helpers for the fuzz tests of all crates. Only tests depend on this crate.
 //!
-//! A fuzz test makes good bytes, damages them, and sees what a decoder does. Each round has a seed of its own, which a
-//! failing test prints: `FUZZ_SEED` begins with that round. `FUZZ_SECONDS` is the time for each (one unless set).
+//! A fuzz test generates valid bytes, corrupts them, and passes them to a decoder. Each round has its own seed, which a failing
+//! test prints. `FUZZ_SEED` starts with that round, and `FUZZ_SECONDS` sets the duration of each test (default: 1).
 
 use std::time::{Duration, Instant};
 
-/// A small generator, so that a seed is all there is to a round (xorshift64*).
+/// A small random number generator (xorshift64*), so that a seed fully determines a round.
 #[derive(Debug)]
 pub struct Noise(u64);
 
 impl Noise {
-    /// The noise of a seed.
+    /// Creates a generator from a seed.
     #[must_use]
     pub fn new(seed: u64) -> Self {
-        // Spread first, since rounds that follow each other have seeds that do.
+        // Mix the seed first, because consecutive rounds have consecutive seeds.
         Self(seed.wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15).max(1))
     }
 
-    /// Any number.
+    /// Returns a uniformly distributed number.
     pub fn any(&mut self) -> u64 {
         self.0 ^= self.0 >> 12;
         self.0 ^= self.0 << 25;
@@ -25,37 +25,37 @@ impl Noise {
         self.0.wrapping_mul(0x2545_f491_4f6c_dd1d)
     }
 
-    /// A number of any size: as likely to be small as large.
+    /// Returns a number of random magnitude: small numbers are as likely as large ones.
     pub fn number(&mut self) -> u64 {
         let bits = self.below(64);
         self.any() >> bits
     }
 
-    /// A number below `end`; zero if there is none.
+    /// Returns a number below `end`, or zero if `end` is zero.
     pub fn below(&mut self, end: usize) -> usize {
         usize::try_from(self.any() >> 1).unwrap_or(0) % end.max(1)
     }
 
-    /// True once in `n` times.
+    /// Returns true with probability 1/`n`.
     pub fn one_in(&mut self, n: usize) -> bool {
         self.below(n) == 0
     }
 
-    /// One of several.
+    /// Picks a random element.
     ///
     /// # Panics
-    /// If there are none.
+    /// Panics if the slice is empty.
     pub fn pick<'a, T>(&mut self, from: &'a [T]) -> &'a T {
         &from[self.below(from.len())]
     }
 
-    /// Any bytes.
+    /// Returns `length` random bytes.
     pub fn bytes(&mut self, length: usize) -> Vec<u8> {
         (0..length).map(|_| self.any().to_le_bytes()[3]).collect()
     }
 }
 
-/// Does `round` again and again, each time with other noise, until time is up.
+/// Runs `round` repeatedly, each time with a new seed, until the time is up.
 pub fn fuzz(name: &str, mut round: impl FnMut(&mut Noise)) {
     let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     let clock = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
@@ -73,7 +73,7 @@ pub fn fuzz(name: &str, mut round: impl FnMut(&mut Noise)) {
     println!("{name}: {rounds} rounds");
 }
 
-/// Says which round it was when a test fails.
+/// Prints the seed of the round when a test panics.
 struct TellSeed(u64);
 
 impl Drop for TellSeed {
@@ -82,7 +82,8 @@ impl Drop for TellSeed {
     }
 }
 
-/// Good bytes with some changed, cut out, put in, doubled, or with the end of others behind them. At times nothing.
+/// Returns `good` with random corruption: bytes are changed, deleted, inserted or duplicated, or a suffix of `other` is appended.
+/// Sometimes nothing is changed.
 pub fn damaged(noise: &mut Noise, good: &[u8], other: &[u8]) -> Vec<u8> {
     let mut bytes = good.to_vec();
     for _ in 0..noise.below(5) {
@@ -92,7 +93,7 @@ pub fn damaged(noise: &mut Noise, good: &[u8], other: &[u8]) -> Vec<u8> {
             0 => bytes.truncate(at),
             1 if !bytes.is_empty() => bytes[at] = noise.any().to_le_bytes()[0],
             2 if !bytes.is_empty() => bytes[at] ^= 1 << noise.below(8),
-            // Bounds are where counts and lengths go wrong.
+            // Boundary values are the most likely to break counts and lengths.
             3 if !bytes.is_empty() => bytes[at..end].fill(*noise.pick(&[0, 1, 0x7f, 0x80, 0xff])),
             4 => {
                 let new = noise.number().to_le_bytes();
@@ -106,7 +107,7 @@ pub fn damaged(noise: &mut Noise, good: &[u8], other: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// The same for text: digits become other digits, words move, and what comes out is text again.
+/// Corrupts text as `damaged` does, and also replaces digits with other digits and number syntax. The result is valid UTF-8.
 pub fn damaged_text(noise: &mut Noise, good: &str, other: &str) -> String {
     let mut bytes = damaged(noise, good.as_bytes(), other.as_bytes());
     for _ in 0..noise.below(3) {
@@ -118,10 +119,10 @@ pub fn damaged_text(noise: &mut Noise, good: &str, other: &str) -> String {
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
-/// What `work` makes of its input, having allocated no more than this many bytes at a time.
+/// Runs `work` and returns its result, checking that its peak allocation is at most `bytes_max`.
 ///
 /// # Panics
-/// If it has allocated more.
+/// Panics if it allocates more.
 pub fn within<T>(bytes_max: usize, work: impl FnOnce() -> T) -> T {
     let mut done = None;
     let used = allocation_counter::measure(|| done = Some(work()));
@@ -137,13 +138,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_allocates_too_much_is_caught() {
+    fn within_panics_when_allocation_exceeds_the_limit() {
         assert_eq!(within(1100, || vec![7u8; 1000]).len(), 1000);
         assert!(std::panic::catch_unwind(|| within(900, || vec![7u8; 1000])).is_err());
     }
 
     #[test]
-    fn a_seed_is_a_round() {
+    fn same_seed_reproduces_the_same_corruption() {
         let round = |seed| {
             let mut noise = Noise::new(seed);
             damaged(&mut noise, b"something good", b"or other")

@@ -1,5 +1,5 @@
-//! The demo: a cluster of three nodes is filled, scaled to five and back to three under reads and writes, and every
-//! acknowledged item is read back. Prints what happens as it happens, and a table at the end.
+//! The demo loads a three-node cluster, scales it to five nodes and back to three under reads and writes, and reads back every
+//! acknowledged item. It prints its progress, and a table at the end.
 
 use annulus_operator::crd::KeyValueCluster;
 use annulus_tests::kvc::{Kvc, is_settled};
@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// Scales a cluster from 3 to 5 to 3 nodes under load and counts what is lost.
+/// Scale a cluster from 3 to 5 to 3 nodes under load, and count lost writes.
 #[derive(Parser)]
 struct Arguments {
     /// Manifest of the cluster.
@@ -24,21 +24,21 @@ struct Arguments {
     /// Name of the cluster in the manifest.
     #[arg(long, default_value = "demo")]
     name: String,
-    /// Items written before scaling.
+    /// Number of items to write before scaling.
     #[arg(long, default_value_t = 20_000)]
     items: usize,
-    /// Bytes of each value.
+    /// Size of each value in bytes.
     #[arg(long, default_value_t = 1_000)]
     value_bytes: usize,
-    /// Where clients connect, if not the cluster's Service (`host:port`, such as a port-forward's end).
+    /// The `host:port` to connect to, such as a port-forward (default: the cluster's Service).
     #[arg(long)]
     address: Option<String>,
-    /// Longest time for each scaling.
+    /// Timeout for each scaling operation, in seconds.
     #[arg(long, default_value_t = 600)]
     settle_seconds: u64,
 }
 
-/// One scaling, as it ended.
+/// The result of one scaling operation.
 struct Scaling {
     from: i32,
     to: i32,

@@ -25,7 +25,7 @@ async fn off_by_a_day(cluster: &mut Cluster) -> anyhow::Result<Found> {
         cluster.spawn(ordinal, &Under::Clock)?;
     }
     cluster.settle().await?;
-    // Each client writes at another node, also at those whose clocks are off; keys are read back everywhere.
+    // Clients write through all nodes, including those with wrong clocks, and the keys are read back from every node.
     let load = Load::start(cluster, &[0, 1, 2]).await?;
     for (ahead, behind) in [(1, 2), (2, 1)] {
         seconds(1.0).await;
@@ -46,7 +46,7 @@ async fn off_by_a_day(cluster: &mut Cluster) -> anyhow::Result<Found> {
     Ok(Found { outcome, note: String::new() })
 }
 
-/// By how much the clock of a node is off from this one's.
+/// Returns the offset of a node's clock from the local clock, in seconds.
 fn off_seconds(cluster: &Cluster, ordinal: usize) -> anyhow::Result<i64> {
     let (seconds, _): (String, String) = redis::cmd("TIME").query(&mut connection(cluster, ordinal)?)?;
     let here = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH)?.as_secs();

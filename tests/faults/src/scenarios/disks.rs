@@ -1,4 +1,4 @@
-//! Disks that lose power, fail, fill up, are replaced, or go back in time.
+//! Disks that lose power, fail, fill up, are replaced, or are rolled back.
 
 use super::{Found, Scenario, connection, seconds};
 use crate::cluster::{Cluster, Under};
@@ -12,11 +12,11 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// Power failures of each disk under the plain programs. Before they were stopped first, two to four of a hundred lost
-/// something.
+/// Number of power failures of each disk in the control experiment. If the programs are not stopped first, 2 to 4% of the
+/// failures lose data.
 const PLAIN_TIMES: u32 = 60;
 
-/// How long a node may take until it answers after its start.
+/// Maximum time for a node to respond after it starts.
 const START_MAX: Duration = Duration::from_secs(60);
 
 pub(super) fn scenarios() -> Vec<Scenario> {
@@ -70,7 +70,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
 }
 
 async fn power_lost(cluster: &mut Cluster, ordinals: &[usize]) -> anyhow::Result<Found> {
-    // Disks that take their time, so that there is much that is written and not yet synced when the power goes.
+    // Slow syncs leave a lot of written but unsynced data when the power fails.
     let slow = Under::Strace("fdatasync:delay_enter=20000".to_owned());
     for ordinal in 0..3 {
         cluster.kill(ordinal)?;
@@ -89,14 +89,14 @@ async fn power_lost(cluster: &mut Cluster, ordinals: &[usize]) -> anyhow::Result
     Ok(Found { outcome: load.judge(cluster).await?, note: "each sync takes 20 ms longer".to_owned() })
 }
 
-/// No node has to do with what is lost here.
+/// The control experiment. No node is involved, so any loss is caused by the test setup.
 async fn plain_power_lost(cluster: &mut Cluster) -> anyhow::Result<Found> {
     let all = [0, 1, 2];
     all.iter().try_for_each(|&ordinal| cluster.kill(ordinal))?;
     let mut outcome = Outcome::default();
     for time in 0..PLAIN_TIMES {
         let outputs = all.map(|ordinal| cluster.spawn_plain(ordinal));
-        // Now and then between two syncs, and now and then within one.
+        // Vary the delay, so that the power fails both between syncs and during them.
         seconds(0.1 + f64::from(time % 7) * 0.021).await;
         cluster.lose_power(&all)?;
         for (node, output) in cluster.nodes.iter().zip(outputs) {
@@ -130,7 +130,7 @@ async fn sync_failed(cluster: &mut Cluster) -> anyhow::Result<Found> {
     cluster.kill(2)?;
     cluster.spawn(2, &Under::Strace("fdatasync:error=EIO:when=100+".to_owned()))?;
     seconds(5.0).await;
-    // After a failed sync the state of the disk is unknown: it must not be read again, and nothing be acknowledged.
+    // After a failed sync, the state of the disk is unknown, so the node must neither read from it nor acknowledge writes.
     let status = cluster.status(2).await;
     let note = match &status {
         Ok(_) => "the node goes on answering, and takes no writes".to_owned(),
@@ -152,7 +152,7 @@ async fn sync_failed(cluster: &mut Cluster) -> anyhow::Result<Found> {
     Ok(Found { outcome, note })
 }
 
-/// Whether the others have a key: then it was they who took it.
+/// Whether the other nodes have a key, in which case it was they who stored the write.
 fn read_elsewhere(cluster: &Cluster, key: &str) -> anyhow::Result<bool> {
     Ok(redis::cmd("GET").arg(key).query::<Option<String>>(&mut connection(cluster, 0)?)?.is_some())
 }
@@ -174,7 +174,7 @@ async fn killed_at_sync(cluster: &mut Cluster) -> anyhow::Result<Found> {
 async fn disk_filled(cluster: &mut Cluster) -> anyhow::Result<Found> {
     let load = Load::start(cluster, &[0, 1]).await?;
     seconds(1.0).await;
-    // Less than the reserve.
+    // Leave less free space than the reserve.
     cluster.nodes[2].disk.fill_but(8)?;
     seconds(4.0).await;
     let mut connection = connection(cluster, 2)?;
@@ -207,7 +207,7 @@ async fn restarted_while_full(cluster: &mut Cluster) -> anyhow::Result<Found> {
         redis::cmd("SET").arg("past-it").arg("x").query::<()>(&mut connection).context("the others have room")?;
     }
     cluster.nodes[2].disk.make_room()?;
-    // It was opened to be read only, and ends to be started again.
+    // The node has opened its store read-only, and now exits so that it is restarted.
     cluster.ended(2).await?;
     cluster.spawn(2, &Under::Nothing)?;
     cluster.settle().await?;
@@ -217,7 +217,7 @@ async fn restarted_while_full(cluster: &mut Cluster) -> anyhow::Result<Found> {
     Ok(Found { outcome, note: "read at that node alone after each of two starts".to_owned() })
 }
 
-/// What a node says once it answers.
+/// Waits until a node responds, and returns its status.
 async fn first_status(cluster: &Cluster, ordinal: usize) -> anyhow::Result<annulus_proto::v1::NodeStatus> {
     let began = Instant::now();
     loop {
@@ -229,7 +229,7 @@ async fn first_status(cluster: &Cluster, ordinal: usize) -> anyhow::Result<annul
     }
 }
 
-/// Whether a node by itself has a key. Just started, it may have to wait for the others.
+/// Whether a node has a key locally. Retries, because a node that has just started may be waiting for its peers.
 async fn read_alone(cluster: &Cluster, ordinal: usize, key: &str) -> anyhow::Result<bool> {
     let read = || {
         let mut connection = connection(cluster, ordinal)?;
@@ -263,7 +263,7 @@ async fn journal_damaged(cluster: &mut Cluster) -> anyhow::Result<Found> {
     Ok(Found { outcome, note: "filled again under another incarnation".to_owned() })
 }
 
-/// Overwrites a page in the middle of what a journal holds.
+/// Overwrites a page in the middle of a journal's data.
 fn damage_journal(journal: &Path) -> anyhow::Result<()> {
     let written = std::fs::read(journal)?.iter().rposition(|&byte| byte != 0).context("an empty journal")?;
     let file = OpenOptions::new().write(true).open(journal)?;
@@ -290,7 +290,7 @@ fn incarnations(cluster: &Cluster) -> anyhow::Result<BTreeSet<uuid::Uuid>> {
 }
 
 async fn disk_rolled_back(cluster: &mut Cluster) -> anyhow::Result<Found> {
-    // Its own clients, so that it is the coordinator and gives dots of its own, before and after.
+    // Clients use this node, so that it coordinates writes and issues its own dots before and after the rollback.
     let load = Load::start(cluster, &[2]).await?;
     seconds(1.0).await;
     cluster.kill(2)?;

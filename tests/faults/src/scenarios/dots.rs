@@ -1,5 +1,5 @@
-//! A node that forgets what it wrote never names two writes alike (Riak's kv679): by gRPC, which shows siblings. A write
-//! named like an earlier one would pass for seen wherever that is known, and be lost without a trace.
+//! Checks that a node that loses its own writes never issues the same dot twice (Riak's kv679). Replicas that know the earlier
+//! dot would treat the new write as already seen, and silently drop it. The clients use gRPC, which exposes siblings.
 
 use super::{Found, Scenario, seconds};
 use crate::cluster::{Cluster, Under};
@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use tonic::transport::Channel;
 
 const KEYS: usize = 300;
-/// How long it may take until nothing is left of keys that were deleted.
+/// Maximum time until deleted keys are garbage-collected.
 const REAPED_MAX: Duration = Duration::from_secs(60);
 
 pub(super) fn scenarios() -> Vec<Scenario> {
@@ -41,10 +41,10 @@ pub(super) fn scenarios() -> Vec<Scenario> {
     ]
 }
 
-/// What clients have to find: the values of each key.
+/// The expected siblings of each key.
 type Expected = BTreeMap<String, BTreeSet<String>>;
 
-/// A client that remembers what each key is to hold.
+/// A client that tracks the causal context of each key.
 struct Client {
     node: KeyValueClient<Channel>,
     contexts: BTreeMap<String, Bytes>,
@@ -58,7 +58,7 @@ impl Client {
         Ok(Self { node, contexts: BTreeMap::new(), requests: 0 })
     }
 
-    /// Writes `value` to all keys, in the place of what this client wrote or read before, or blindly.
+    /// Writes `value` to all keys, with the context of this client's last write or read. If `blind`, without a context.
     async fn write(&mut self, value: &str, blind: bool) -> anyhow::Result<()> {
         for key in keys() {
             let context = self.contexts.get(&key).filter(|_| !blind).cloned().unwrap_or_default();
@@ -71,7 +71,7 @@ impl Client {
         Ok(())
     }
 
-    /// Deletes what this client knows of.
+    /// Deletes all keys, with the contexts that this client has.
     async fn delete(&mut self) -> anyhow::Result<()> {
         for key in keys() {
             let context = self.contexts.get(&key).cloned().unwrap_or_default();
@@ -81,7 +81,7 @@ impl Client {
         Ok(())
     }
 
-    /// Reads all keys from `replicas` each: how many lack a value that they are to have, and how many have another.
+    /// Reads all keys with r = `replicas`. Returns how many lack an expected value, and how many have an unexpected one.
     async fn judge(&mut self, replicas: u32, expected: &Expected) -> anyhow::Result<(u64, u64)> {
         let (mut lost, mut invented) = (0, 0);
         for (key, expected) in expected {
@@ -108,7 +108,7 @@ fn all_hold(values: &[&str]) -> Expected {
     keys().map(|key| (key, values.iter().map(|&value| value.to_owned()).collect())).collect()
 }
 
-/// A node takes writes that replace each other, forgets them or some of them, and takes one that replaces nothing.
+/// A node coordinates successive overwrites, loses all or some of them, and then coordinates a blind write.
 async fn forgotten(cluster: &mut Cluster, all: bool) -> anyhow::Result<Found> {
     let mut client = Client::of(cluster, 2).await?;
     for value in ["first", "second"] {
@@ -140,7 +140,7 @@ async fn forgotten(cluster: &mut Cluster, all: bool) -> anyhow::Result<Found> {
     found(requests, lost, invented, format!("{KEYS} keys, each with exactly two siblings"))
 }
 
-/// n = 3 of five nodes: hints for one that is away are held by others, of which one goes with them.
+/// With five nodes and n = 3, fallbacks store hints for a node that is down. One fallback then goes down with its hints.
 async fn recreated(cluster: &mut Cluster) -> anyhow::Result<Found> {
     cluster.kill(4)?;
     seconds(2.0).await;
@@ -152,7 +152,7 @@ async fn recreated(cluster: &mut Cluster) -> anyhow::Result<Found> {
     cluster.spawn(4, &Under::Nothing)?;
     seconds(2.0).await;
     client.delete().await?;
-    // Longer than the pause between two collections: as long as one node is away, nothing may be collected.
+    // Longer than the garbage collection interval. Nothing may be collected while a node is down.
     seconds(8.0).await;
     client.write("new", true).await?;
     cluster.spawn(3, &Under::Nothing)?;
@@ -170,7 +170,7 @@ async fn recreated(cluster: &mut Cluster) -> anyhow::Result<Found> {
     found(client.requests, found_wrong.0, found_wrong.1, note)
 }
 
-/// Waits until nothing is left at any node of what was deleted.
+/// Waits until all nodes have garbage-collected the deleted keys.
 async fn reaped(cluster: &Cluster) -> anyhow::Result<Duration> {
     let began = Instant::now();
     loop {

@@ -1,5 +1,5 @@
-//! A node stands still with requests in its hands, and carries them out when it goes on. Others have done so meanwhile, and later
-//! writes were answered: those stay.
+//! A node hangs with requests in flight, and executes them when it resumes. Other nodes have meanwhile executed them and
+//! acknowledged later writes, which must not be overwritten.
 
 use super::{Found, Scenario, seconds};
 use crate::cluster::Cluster;
@@ -14,11 +14,11 @@ use std::time::{Duration, Instant};
 
 const NODES: usize = 5;
 const CLIENTS: usize = 16;
-/// Longer than it takes to notice that a node stands still, and to write again what it was sent.
+/// Longer than it takes to detect that a node hangs, and to retry its writes elsewhere.
 const STANDS_STILL: Duration = Duration::from_millis(2500);
-/// Until it has carried out all that it was sent.
+/// Time for the resumed node to execute all requests that it was sent.
 const GOES_ON_SECONDS: f64 = 1.0;
-/// How long lists may be on their way to another hash slot whose client was not answered.
+/// Maximum time for a list to arrive in another hash slot after a move that was not acknowledged.
 const MOVED_MAX: Duration = Duration::from_secs(60);
 
 pub(super) fn scenarios() -> Vec<Scenario> {
@@ -37,7 +37,7 @@ async fn one_after_the_other(cluster: &mut Cluster) -> anyhow::Result<Found> {
     for hangs in 0..3 {
         let others: Vec<usize> = (0..NODES).filter(|&ordinal| ordinal != hangs).collect();
         let others = cluster.addresses(&others);
-        // By the first answer all are at work.
+        // Each client has received a reply before the node is stopped.
         let clients = (0..CLIENTS).map(|number| Client::new(format!("{hangs}-{number}"), &others));
         let mut clients = try_join_all(clients).await?;
         let until = Instant::now() + STANDS_STILL;
@@ -72,15 +72,15 @@ async fn one_after_the_other(cluster: &mut Cluster) -> anyhow::Result<Found> {
     Ok(Found { outcome, note: String::new() })
 }
 
-/// Writes keys of its own, one request after the other, each through another node.
+/// A client that writes its own keys sequentially, each request through a different node.
 struct Client {
     name: String,
     nodes: Vec<MultiplexedConnection>,
     answered: u64,
     longest: Duration,
-    /// What its last answered writes have left in each key.
+    /// The value of each key after its last acknowledged write.
     known: BTreeMap<String, Option<u64>>,
-    /// Items of its lists.
+    /// The acknowledged items of its lists.
     items: BTreeSet<String>,
     lists: BTreeSet<String>,
 }
@@ -90,7 +90,7 @@ impl Client {
         let mut nodes = Vec::new();
         for address in addresses {
             let mut node = connect(address).await?;
-            // Fallbacks may keep what reads then miss.
+            // Use strict quorums, because reads could miss writes that fallbacks store.
             cmd("ANNULUS").arg("CONSISTENCY").arg(2).arg(2).arg("STRICT").exec_async(&mut node).await?;
             nodes.push(node);
         }
@@ -99,7 +99,7 @@ impl Client {
     }
 
     async fn work(&mut self, until: Instant) {
-        // A key whose write was not answered is left alone from then on.
+        // After an unacknowledged write, switch to new keys.
         let mut generation = 0;
         for step in 1.. {
             if Instant::now() > until {
@@ -142,7 +142,7 @@ impl Client {
             _ => {
                 let taken = format!("taken:{}:{step}", self.name);
                 self.lists.insert(taken.clone());
-                // There may be nothing to take.
+                // The list may not exist.
                 let _ = self.ask::<()>(step, cmd("RENAME").arg(&queue).arg(&taken)).await;
             }
         }
@@ -158,7 +158,7 @@ impl Client {
         reply
     }
 
-    /// How many keys show something else than their last answered writes have left.
+    /// Counts the keys whose value differs from their last acknowledged write.
     async fn lost_values(&mut self) -> anyhow::Result<u64> {
         let (mut lost, node) = (0, self.nodes.first_mut().context("no node")?);
         for (key, known) in &self.known {
@@ -171,7 +171,7 @@ impl Client {
         Ok(lost)
     }
 
-    /// How many items are in no list, or in several.
+    /// Counts the items that are in no list, or in several.
     async fn lost_items(&mut self) -> anyhow::Result<u64> {
         let node = self.nodes.first_mut().context("no node")?;
         let mut found: BTreeMap<String, u32> = BTreeMap::new();

@@ -1,4 +1,4 @@
-//! What goes wrong, one kind after the other, while clients write and read.
+//! The scenarios. Each injects one kind of fault while clients write and read.
 
 mod clocks;
 mod disks;
@@ -16,11 +16,11 @@ use std::pin::Pin;
 use std::time::Duration;
 pub use upgrade::UPGRADE;
 
-/// What a scenario found.
+/// The result of a scenario.
 pub struct Found {
-    /// What became of the clients' requests.
+    /// The outcome of the clients' requests.
     pub outcome: Outcome,
-    /// What else it measured, for people.
+    /// Other measurements, as text for the report.
     pub note: String,
 }
 
@@ -30,20 +30,20 @@ type Run = for<'a> fn(&'a mut Cluster) -> Pin<Box<dyn Future<Output = anyhow::Re
 pub struct Scenario {
     /// Name on the command line.
     pub name: &'static str,
-    /// What happens.
+    /// A one-line description.
     pub about: &'static str,
-    /// Nodes of the ring.
+    /// Number of nodes in the ring.
     pub nodes: usize,
     /// Whether it is in the short set.
     pub short: bool,
-    /// Whether reads may miss what was acknowledged while the fault lasts: fallbacks stood in for holders, or a holder has
-    /// lost what it had.
+    /// Whether reads may miss acknowledged writes during the fault, because fallbacks substitute for replicas or a replica has
+    /// lost data.
     pub stale_reads: bool,
-    /// What is done.
+    /// Runs the scenario.
     pub run: Run,
 }
 
-/// All of them.
+/// Returns all scenarios.
 #[must_use]
 pub fn all() -> Vec<Scenario> {
     let data = [disks::scenarios(), dots::scenarios(), shards::scenarios()];

@@ -1,4 +1,4 @@
-//! Networks that fall apart: in halves, one way, with a bridge between, and again and again.
+//! Network partitions: complete, one-way, bridged and flapping.
 
 use super::{Found, Scenario, seconds};
 use crate::cluster::Cluster;
@@ -23,7 +23,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
     ]
 }
 
-/// Between whom nothing arrives: (at whom, from whom).
+/// Drops all packets on these links, each given as (receiver, sender).
 fn cut_off(cluster: &Cluster, cuts: &[(usize, usize)]) -> anyhow::Result<()> {
     cuts.iter().try_for_each(|&(at, from)| cluster.nodes[at].net.refuse(&cluster.nodes[from].net.address))
 }

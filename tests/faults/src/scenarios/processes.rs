@@ -1,4 +1,4 @@
-//! Processes that end, or stand still.
+//! Processes that are killed or paused.
 
 use super::{Found, Scenario, seconds};
 use crate::cluster::{Cluster, Under};
@@ -6,11 +6,11 @@ use crate::load::Load;
 use anyhow::ensure;
 use nix::sys::signal::Signal;
 
-/// While a node stands still, the longest request of the others' clients: to notice takes a second at most, and the
-/// machine is busy.
+/// Maximum request latency on the other nodes while one is paused. Detection takes up to a second, and the rest allows for a busy
+/// machine.
 const NOTICED_MS_MAX: f64 = 2000.0;
 
-/// Its nodes have no address but those of IPv6.
+/// Name of the scenario whose nodes have only IPv6 addresses.
 pub const IPV6: &str = "ipv6";
 
 pub(super) fn scenarios() -> Vec<Scenario> {
@@ -103,7 +103,7 @@ async fn two_away(cluster: &mut Cluster) -> anyhow::Result<Found> {
     seconds(1.0).await;
     cluster.kill(3)?;
     cluster.kill(4)?;
-    // What was under way when they died may take as long as it takes to notice.
+    // Requests in flight at the crash may be delayed until the failure is detected.
     seconds(1.5).await;
     let (noticing, before) = (load.longest_ms(), load.requests());
     seconds(5.0).await;

@@ -1,6 +1,6 @@
 //! A node is killed and loses power while it splits its store and while it compacts shards.
 //!
-//! The ring has a single node, so that no other replica can repair what a crash has lost or brought back.
+//! The ring has a single node, so that no other replica can repair data that a crash has lost or resurrected.
 
 use super::{Found, Scenario, connection, seconds};
 use crate::cluster::{Cluster, Under};
@@ -29,7 +29,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
     ]
 }
 
-/// What the node has acknowledged.
+/// The state that the node has acknowledged.
 struct Model {
     /// For each key, the number of its value. `None`: it is deleted.
     values: Vec<Option<u64>>,
@@ -136,7 +136,7 @@ fn until_metric(cluster: &Cluster, name: &str, condition: impl Fn(u64) -> bool) 
 async fn crash_during_split(cluster: &mut Cluster) -> anyhow::Result<Found> {
     cluster.recreate_at_level(LEVEL_NOTES).await?;
     let mut model = Model::load(cluster)?;
-    // Too few for a full compaction, so the single tree has both the deleted values and the engine's deletions.
+    // Too few deletions to trigger a full compaction, so the single tree has both the deleted values and the engine's tombstones.
     model.write(cluster, (0..KEYS).step_by(8), |_| None)?;
     until_metric(cluster, "annulus_tombstones", |tombstones| tombstones == 0)?;
     ensure!(metrics(cluster)?.get("annulus_storage_shards")? == 0, "the store was split below data level 5");

@@ -1,4 +1,4 @@
-//! A ring that a release runs gets the nodes of today one by one, and goes back.
+//! A rolling upgrade from an earlier release to the current version, a rollback, and a second upgrade.
 
 use super::{Found, Scenario, seconds};
 use crate::cluster::{Cluster, Under};
@@ -6,7 +6,7 @@ use crate::mixed::Mixed;
 use anyhow::ensure;
 use nix::sys::signal::Signal;
 
-/// Needs the program of a release.
+/// Name of the scenario that requires the binary of an earlier release.
 pub const UPGRADE: &str = "upgrade";
 
 pub(super) fn scenarios() -> Vec<Scenario> {
@@ -35,7 +35,7 @@ async fn there_and_back(cluster: &mut Cluster) -> anyhow::Result<Found> {
     Ok(Found { outcome, note: "there, back, and there again".to_owned() })
 }
 
-/// Stops each node in good order and starts it again, once the others owe it nothing: as the operator does.
+/// Restarts each node gracefully, and waits until its hints are delivered before the next, as the operator does.
 async fn restart(cluster: &mut Cluster) -> anyhow::Result<()> {
     for ordinal in 0..cluster.nodes.len() {
         cluster.signal(ordinal, Signal::SIGTERM)?;
