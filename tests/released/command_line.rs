@@ -1,4 +1,4 @@
-//! The command line of a program, for the list of what it accepts. Part of the tests of each program, since flags may be hidden.
+//! Lists the command-line interface of a binary. Included in each binary's own tests, because some flags are hidden.
 
 #[path = "list.rs"]
 mod list;
@@ -6,7 +6,7 @@ mod list;
 use clap::{Arg, Command};
 use std::collections::BTreeSet;
 
-/// Checks that subcommands, flags, values and variables of all releases are accepted.
+/// Checks that the subcommands, flags, values and environment variables of all releases are still accepted.
 pub fn keep(mut program: Command) {
     program.build();
     let mut lines = BTreeSet::new();

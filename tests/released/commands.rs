@@ -1,17 +1,18 @@
-//! Commands with their options, as a release accepted them. They are the lines that the node's own tests compare with Redis.
+//! Checks that the commands and options that a release accepted are still accepted. They come from the scripts that compare
+//! Annulus with Redis.
 
 use super::ring::{Client, Ring};
 use anyhow::{Context, ensure};
 use redis::Value;
 use std::path::Path;
 
-/// In a list: here all keys are deleted.
+/// The marker in a command list at which all keys are deleted.
 const EMPTY: &str = "@empty";
-/// What ends a connection, changes how it speaks, or is answered more than once.
+/// Excluded commands: they close the connection, change its protocol, or have more than one reply.
 const APART: [&str; 9] =
     ["QUIT", "HELLO", "RESET", "AUTH", "CLIENT REPLY", "SUBSCRIBE", "PSUBSCRIBE", "SSUBSCRIBE", "MONITOR"];
 
-/// Of the lines that the node's tests have, those that are no error at this ring.
+/// Returns the commands from the test scripts that this ring executes without an error.
 pub fn accepted(ring: &Ring) -> anyhow::Result<String> {
     let mut scripts: Vec<_> = std::fs::read_dir("../redis/tests/resp/redis")?.collect::<Result<_, _>>()?;
     scripts.sort_by_key(std::fs::DirEntry::path);
@@ -28,14 +29,14 @@ pub fn accepted(ring: &Ring) -> anyhow::Result<String> {
         let replies = run(&mut client, &lines)?;
         let mut replies = replies.iter();
         lines.retain(|_| !matches!(replies.next(), Some(Value::ServerError(_))));
-        // Without a line that was refused, others may do something else.
+        // Repeat until nothing is rejected, because removing a command can change the results of later ones.
         if lines.len() == before {
             return Ok(lines.join("\n") + "\n");
         }
     }
 }
 
-/// Whether all lines that a release accepted are accepted.
+/// Checks that this ring accepts all commands that a release accepted.
 pub fn check(ring: &Ring, path: &Path) -> anyhow::Result<()> {
     let text = std::fs::read_to_string(path).with_context(|| format!("reading {}", path.display()))?;
     let lines: Vec<String> = text.lines().map(str::to_owned).collect();
@@ -64,11 +65,11 @@ fn run(client: &mut Client, lines: &[String]) -> anyhow::Result<Vec<Value>> {
         };
         replies.extend(client.lines(commands)?);
         if empty {
-            // A transaction may be open still.
+            // A transaction may still be open.
             for line in ["DISCARD", "SELECT 0", "FLUSHALL"] {
                 client.line(line)?;
             }
-            // Not every release lets clients do that.
+            // Not every release allows `FLUSHALL`, so also delete the keys individually.
             let Value::Array(keys) = client.line("KEYS *")? else { anyhow::bail!("no keys are told of") };
             let keys = keys.into_iter().map(redis::from_redis_value::<Vec<u8>>);
             let deletions = keys.map(|key| Ok(redis::cmd("DEL").arg(key?).clone()));

@@ -1,4 +1,4 @@
-//! What is in a ring: written by the commands in `written.txt`, read back whole, and as text to compare.
+//! Writes a ring's data with the commands in `written.txt`, and dumps all of it as text for comparison.
 
 use super::ring::{Client, NODES, Ring};
 use anyhow::{Context, bail, ensure};
@@ -8,19 +8,19 @@ use std::fmt::Write;
 
 const COMMANDS: &str = include_str!("written.txt");
 const DATABASES: u8 = 16;
-/// Keys that the comparison leaves out begin with this; see [`super::under_way`].
+/// Prefix of the keys that the comparison excludes; see [`super::under_way`].
 pub const APART: &str = "{apart:";
 
-/// Which part of the commands.
+/// A section of `written.txt`.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Part {
-    /// Before a node is away.
+    /// Commands that run while all nodes are up.
     Whole,
-    /// While the last node is.
+    /// Commands that run while the last node is down.
     Away,
 }
 
-/// Carries out the commands. Returns those that the release refused.
+/// Executes the commands. Returns those that the release rejected.
 pub fn write(ring: &Ring, part: Part) -> anyhow::Result<Vec<String>> {
     let (whole, away) = COMMANDS.split_once("\n@away\n").context("no node is ever away")?;
     let mut clients = (0..NODES - u16::from(part == Part::Away)).map(|node| ring.client(node));
@@ -37,7 +37,7 @@ pub fn write(ring: &Ring, part: Part) -> anyhow::Result<Vec<String>> {
     Ok(refused)
 }
 
-/// Everything that a client sees, a line for each key: its type, when it expires, and what it holds.
+/// Dumps all data that a client can see, with one line per key: its type, expiry and value.
 pub fn read(client: &mut Client) -> anyhow::Result<String> {
     let mut text = String::new();
     for database in 0..DATABASES {
@@ -60,7 +60,7 @@ pub fn read(client: &mut Client) -> anyhow::Result<String> {
         }
     }
     client.line("SELECT 0")?;
-    // What the reads above do not show: work that a consumer has not acknowledged, scripts, functions, and when fields expire.
+    // State that the reads above do not show: pending stream entries, scripts, functions, and the expiry of hash fields.
     let more = [
         "XPENDING stream:log workers",
         "PFCOUNT text:distinct",
@@ -85,7 +85,7 @@ fn command(name: &str, key: &[u8], rest: &[&str]) -> Cmd {
     command
 }
 
-/// The command that reads a whole value.
+/// Returns the command that reads a whole value.
 fn content(key: &[u8], kind: &str) -> anyhow::Result<Cmd> {
     Ok(match kind {
         "string" => command("GET", key, &[]),
@@ -105,7 +105,7 @@ fn bytes(value: Value) -> anyhow::Result<Vec<u8>> {
     }
 }
 
-/// The members of a set and the fields of a hash have no order.
+/// Formats a value, sorting the members of a set and the fields of a hash, whose order is unspecified.
 fn in_order(kind: &str, value: &Value) -> String {
     let Value::Array(items) = value else { return shown(value) };
     let each = match kind {
@@ -119,7 +119,7 @@ fn in_order(kind: &str, value: &Value) -> String {
     format!("[{}]", items.join(", "))
 }
 
-/// A reply on one line; long strings by their length and a checksum.
+/// Formats a reply on one line. Long strings are replaced by their length and a checksum.
 pub fn shown(value: &Value) -> String {
     match value {
         Value::Nil => "nil".to_owned(),
@@ -133,7 +133,7 @@ pub fn shown(value: &Value) -> String {
     }
 }
 
-/// Large collections by the length and a checksum of what would be shown of them.
+/// Replaces the text of a large collection by its length and a checksum.
 fn abridged(text: String) -> String {
     if text.len() > 1000 { format!("{} characters of sum {}", text.len(), sum(text.as_bytes())) } else { text }
 }
@@ -142,7 +142,7 @@ fn sum(bytes: &[u8]) -> u64 {
     bytes.iter().fold(7, |sum: u64, &byte| sum.wrapping_mul(31).wrapping_add(byte.into()))
 }
 
-/// What differs between two texts, by line.
+/// Returns the lines that differ between two texts.
 pub fn differences(expected: &str, found: &str) -> String {
     let mut lines: BTreeMap<&str, i32> = BTreeMap::new();
     expected.lines().for_each(|line| *lines.entry(line).or_default() -= 1);
@@ -155,7 +155,7 @@ pub fn differences(expected: &str, found: &str) -> String {
     text
 }
 
-/// Fails with what differs.
+/// Fails with the differing lines unless the texts have the same lines.
 pub fn compare(expected: &str, found: &str, what: &str) -> anyhow::Result<()> {
     let differences = differences(expected, found);
     ensure!(differences.is_empty(), "{what} (-: as released, +: now){differences}");

@@ -1,4 +1,4 @@
-//! Data directories as released programs wrote them, opened by the nodes of today.
+//! Checks that the current version can open data directories written by earlier releases.
 
 use super::contents::{self, Part};
 use super::ring::{self, Client, NODES, Ring, USERS};
@@ -12,23 +12,23 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-/// Users of the rings.
+/// The ACL file of the test rings.
 const USERS_TEXT: &str = "user default on >swordfish allkeys allchannels +@all\n\
                           user reader on >letmein ~text:* +@read\n";
 const ARCHIVE: &str = "data.tar.gz";
-/// What the ring held, and transactions that were under way.
+/// File with the ring's data, and with the transactions that were in flight.
 const CONTENTS: &str = "contents.txt";
 const COMMANDS: &str = "commands.txt";
-/// Between the two in [`CONTENTS`].
+/// Separates the data from the transactions in [`CONTENTS`].
 const UNDER_WAY: &str = "@under-way\n";
 
-/// The folder of a release.
+/// Returns the directory of a release.
 fn folder(release: &str) -> PathBuf {
     Path::new("released").join(release)
 }
 
-/// Has the program of a release write an archive: three nodes, of which one has ended in good order, and the others died while
-/// they owed it writes and transactions were under way.
+/// Creates an archive with the binary of a release. Of its three nodes, one has shut down gracefully. The other two were killed
+/// with undelivered hints for it, and with transactions in flight.
 #[test]
 #[ignore = "writes an archive: see README.md"]
 fn record() -> anyhow::Result<()> {
@@ -57,14 +57,14 @@ fn record() -> anyhow::Result<()> {
     let ring = Ring::start(&program, &dir)?;
     let pids = (0..usize::from(NODES)).map(|node| ring.pid_of(node)).collect::<anyhow::Result<Vec<_>>>()?;
     let supervisor = ring.supervisor()?;
-    // It would start them again.
+    // Stop the supervisor, which would restart the nodes.
     kill(supervisor, Signal::SIGSTOP)?;
     kill(pids[2], Signal::SIGTERM)?;
     ring::until_ended(pids[2])?;
     contents::write(&ring, Part::Away)?;
     let mut client = ring.client(0)?;
     let held = contents::read(&mut client)?;
-    // Expired when the archive is opened, and not when it was made.
+    // This key is live when the archive is created, and expired when it is opened.
     client.line("SET text:expires-meanwhile x PX 60000")?;
     let under_way = under_way::raise_until(&ring, || {
         for pid in [pids[0], pids[1], supervisor] {
@@ -75,7 +75,7 @@ fn record() -> anyhow::Result<()> {
     ring.reap()?;
     std::fs::write(folder.join(CONTENTS), format!("{held}{UNDER_WAY}{under_way}"))?;
     let archive = folder.join(ARCHIVE);
-    // Journals are mostly holes. Keys and logs are made anew with each start.
+    // Journals are mostly sparse. TLS keys and logs are recreated on each start.
     let packed = Command::new("tar")
         .args(["--create", "--gzip", "--sparse", "--hole-detection=raw", "--sort=name", "--owner=0", "--group=0"])
         .args(["--anchored", "--exclude=./node-*.log", "--exclude=./tls", "--exclude=./status.json", "--file"])
@@ -89,7 +89,7 @@ fn record() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Writes as much as nodes keep in memory and journals, so that what was there before is written out as tables.
+/// Writes enough to fill the memtables and journals, so that the earlier data is flushed to tables.
 fn fill_tables(ring: &Ring) -> anyhow::Result<()> {
     let mut client = ring.client(0)?;
     for number in 0..80 {
@@ -102,7 +102,7 @@ fn fill_tables(ring: &Ring) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Opens an archive with the nodes of today.
+/// Opens an archive with the current version, and checks its data.
 fn open(release: &str) -> anyhow::Result<()> {
     let place = tempfile::tempdir()?;
     let folder = folder(release);
@@ -113,7 +113,7 @@ fn open(release: &str) -> anyhow::Result<()> {
     ring.settle()?;
     for node in 0..NODES {
         let mut client = ring.client(node)?;
-        // What this node has by itself.
+        // Read only this node's local copies.
         client.line("ANNULUS CONSISTENCY 1 2 SLOPPY")?;
         until_it_holds(&mut client, held, &format!("node {node} holds something else"))?;
         client.line("ANNULUS CONSISTENCY DEFAULT")?;
@@ -121,7 +121,7 @@ fn open(release: &str) -> anyhow::Result<()> {
     }
     check_users(&ring)?;
     list::keep("nodes", &interface::offered(&ring)?);
-    // All of it can be changed.
+    // All the data must still be writable.
     for part in [Part::Whole, Part::Away] {
         let refused = contents::write(&ring, part)?;
         ensure!(refused.iter().all(|line| is_refused_rightly(line)), "refused now: {refused:#?}");
@@ -161,7 +161,8 @@ fn split(release: &str) -> anyhow::Result<()> {
     ring.stop()
 }
 
-/// Waits until a node has by itself what was released: what transactions wrote while it was away, it gets from others.
+/// Waits until a node has the release's data locally. It gets the transactions that it missed while it was down from the other
+/// nodes.
 fn until_it_holds(client: &mut Client, held: &str, otherwise: &str) -> anyhow::Result<()> {
     let began = Instant::now();
     loop {
@@ -173,8 +174,9 @@ fn until_it_holds(client: &mut Client, held: &str, otherwise: &str) -> anyhow::R
     }
 }
 
-/// Entries of a stream have to get later identifiers, its group is there, a number is as large as it gets, and a key has another
-/// name. Data of an earlier level stays as it is until somebody raises that.
+/// Whether a command is expected to fail when it runs a second time: stream IDs must increase, the consumer group exists, a
+/// counter is at its maximum, or a key was renamed. Commands that need a higher data level also fail, because the level is never
+/// raised automatically.
 fn is_refused_rightly(line: &str) -> bool {
     ["XADD ", "XGROUP CREATE ", "INCRBY count:largest ", "RENAME "].iter().any(|name| line.starts_with(name))
         || line.contains("needs spec.dataLevel")
@@ -187,7 +189,7 @@ fn unpack(archive: &Path, to: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The file of users of the release means the same.
+/// Checks that the release's ACL file still grants the same permissions.
 fn check_users(ring: &Ring) -> anyhow::Result<()> {
     let mut reader = Client::connect(ring.port(1))?;
     ensure!(matches!(reader.line("GET text:plain")?, Value::ServerError(_)), "nobody has logged in");

@@ -1,5 +1,5 @@
-//! What people's programs name, but for command lines, which each program's own tests list: fields and objects of the resource,
-//! values of the chart, gRPC calls, and what a running node answers.
+//! Checks the interfaces that users' programs depend on: the resource's fields and objects, chart values, gRPC calls, and the
+//! responses of a running node. Command lines are checked by each binary's own tests.
 
 use super::contents::shown;
 use super::list;
@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
-/// Numbers that a field may accept: the bounds of those that have some, and what lies between.
+/// Sample values for integer fields: the bounds of the bounded fields, and values in between.
 const NUMBERS: [i64; 14] = [0, 1, 3, 10, 15, 100, 500, 1_000, 3_600, 16_384, 65_535, 65_536, 1 << 31, 1 << 40];
 const GRPC: &str = include_str!("../../proto/proto/annulus/v1/keyvalue.proto");
 const CHART: &str = include_str!("../../charts/annulus/values.schema.json");
@@ -22,7 +22,7 @@ const CONDITIONS: &str = include_str!("../../docs/reference/status.md");
 const EVENTS: &str = include_str!("../../operator/src/events.rs");
 
 #[test]
-fn the_resource_has_all_that_it_had() -> anyhow::Result<()> {
+fn crd_retains_all_released_fields() -> anyhow::Result<()> {
     let definition = crd::definition();
     let mut lines = BTreeSet::new();
     for (name, value) in definition["spec"]["names"].as_object().context("it has no names")? {
@@ -41,9 +41,9 @@ fn the_resource_has_all_that_it_had() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Fields of Kubernetes' own types are its own matter; they have no description here.
+/// Lists a field and its subfields. Fields of Kubernetes' own types, which have no description here, are skipped.
 fn fields(lines: &mut BTreeSet<String>, path: &str, schema: &Value) {
-    // What takes a number as well still takes a string.
+    // A field that also accepts an integer still accepts a string.
     let takes_both = schema["x-kubernetes-int-or-string"] == true;
     let kind = if takes_both { "string" } else { schema["type"].as_str().unwrap_or("any") };
     lines.insert(format!("{path} {kind}"));
@@ -58,7 +58,7 @@ fn fields(lines: &mut BTreeSet<String>, path: &str, schema: &Value) {
         lines.extend(NUMBERS.iter().filter(accepted).map(|number| format!("{path} = {number}")));
     }
     for name in schema["required"].as_array().into_iter().flatten().filter_map(Value::as_str) {
-        // What the operator reports it may always report.
+        // Required status fields do not affect users, because only the operator writes them.
         if path.starts_with("spec") {
             lines.insert(format!("{path} needs {name}"));
         }
@@ -70,9 +70,9 @@ fn fields(lines: &mut BTreeSet<String>, path: &str, schema: &Value) {
     }
 }
 
-/// Names, ports, labels and keys by which people find what belongs to a cluster.
+/// The names, ports, labels and Secret keys by which users find a cluster's objects.
 #[test]
-fn the_objects_of_a_cluster_are_called_as_they_were() -> anyhow::Result<()> {
+fn cluster_objects_retain_their_released_names() -> anyhow::Result<()> {
     let cluster: KeyValueCluster = serde_json::from_value(json!({
         "apiVersion": "annulus.dev/v1alpha1",
         "kind": "KeyValueCluster",
@@ -123,9 +123,9 @@ fn stateful_set_pod(stateful_set: &Value) -> Value {
     stateful_set["spec"]["template"].clone()
 }
 
-/// Conditions, their reasons, what a cluster may wait for, and Events: scripts and alerts look for them.
+/// Conditions, their reasons, waiting reasons and Events, on which scripts and alerts depend.
 #[test]
-fn conditions_and_reasons_are_called_as_they_were() {
+fn conditions_and_reasons_retain_their_released_names() {
     let is_code = |word: &&str| word.starts_with(char::is_uppercase) && word.chars().all(char::is_alphanumeric);
     let rows = CONDITIONS.lines().filter(|line| line.starts_with('|'));
     let codes = rows.flat_map(|row| row.split('`').skip(1).step_by(2)).filter(is_code).map(str::to_owned);
@@ -135,7 +135,7 @@ fn conditions_and_reasons_are_called_as_they_were() {
 }
 
 #[test]
-fn the_chart_takes_all_values_that_it_took() -> anyhow::Result<()> {
+fn chart_accepts_all_released_values() -> anyhow::Result<()> {
     let schema: Value = serde_json::from_str(CHART)?;
     let mut lines = BTreeSet::new();
     values(&mut lines, "", &schema, &schema);
@@ -158,21 +158,21 @@ fn values(lines: &mut BTreeSet<String>, path: &str, schema: &Value, root: &Value
     }
 }
 
-/// Names and numbers on the wire. Each line of the contract is a declaration, a comment or a closing bracket.
+/// Names and field numbers on the wire. Assumes that each line of the .proto file is a declaration, a comment or a closing brace.
 #[test]
-fn grpc_calls_and_fields_are_what_they_were() {
+fn grpc_api_retains_all_released_calls_and_fields() {
     let (mut lines, mut within) = (BTreeSet::new(), Vec::new());
     for line in GRPC.lines().filter_map(|line| line.split("//").next()).map(str::trim) {
         let mut words = line.split_whitespace();
         match (words.next(), words.next()) {
             (Some("service" | "message" | "enum"), Some(name)) => within.push(name),
-            // Its fields are those of the message.
+            // The fields of a oneof belong to the enclosing message.
             (Some("oneof"), _) => within.push(""),
             (Some("}"), _) => _ = within.pop(),
             (Some("syntax" | "package" | "import") | None, _) => {}
             _ => {
                 let place: Vec<&str> = within.iter().copied().filter(|name| !name.is_empty()).collect();
-                // Without `optional`, which changes nothing on the wire.
+                // Ignore `optional`, which does not change the wire format.
                 let declared = line.trim_end_matches(';').trim_start_matches("optional ");
                 lines.insert(format!("{}: {declared}", place.join(".")));
             }
@@ -181,7 +181,7 @@ fn grpc_calls_and_fields_are_what_they_were() {
     list::keep("grpc", &lines);
 }
 
-/// What the nodes of a ring answer: metrics, pages, commands and what these tell.
+/// Lists the interface of a running node: metrics, HTTP paths, commands, settings and `INFO` fields.
 pub fn offered(ring: &Ring) -> anyhow::Result<BTreeSet<String>> {
     let mut lines = BTreeSet::new();
     for path in ["/metrics", "/healthz", "/readyz", "/ui", "/ui/ring.json"] {
@@ -200,11 +200,11 @@ pub fn offered(ring: &Ring) -> anyhow::Result<BTreeSet<String>> {
     lines.extend(settings.iter().step_by(2).map(|name| format!("CONFIG GET {name}")));
     let Reply::BulkString(information) = client.line("INFO everything")? else { anyhow::bail!("no INFO") };
     let information = String::from_utf8(information)?;
-    // Those of single commands come and go with what was asked.
+    // Skip per-command statistics, which depend on the commands that have run.
     let fields = information.lines().filter_map(|line| line.split_once(':')).map(|(name, _)| name);
     let of_commands = ["cmdstat_", "errorstat_", "latency_"];
     let fields = fields.filter(|name| !of_commands.iter().any(|prefix| name.starts_with(prefix)));
-    // A database is listed only while it has keys, and only the first has some in every ring.
+    // A database is listed only while it has keys, and only database 0 has keys in every ring.
     let fields = fields.filter(|name| *name == "db0" || !name.starts_with("db"));
     lines.extend(fields.map(|name| format!("INFO {name}")));
     Ok(lines)
@@ -212,7 +212,7 @@ pub fn offered(ring: &Ring) -> anyhow::Result<BTreeSet<String>> {
 
 fn get(ring: &Ring, path: &str) -> anyhow::Result<String> {
     let mut connection = TcpStream::connect(("127.0.0.1", ring.port(0) + 3000))?;
-    // The user and password of the rings here.
+    // The user and password of the test rings.
     let user = "Authorization: Basic ZGVmYXVsdDpzd29yZGZpc2g=";
     write!(connection, "GET {path} HTTP/1.1\r\nHost: localhost\r\n{user}\r\nConnection: close\r\n\r\n")?;
     let mut answer = String::new();

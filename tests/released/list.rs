@@ -1,11 +1,12 @@
-//! Lists of what releases offer to people's programs, in `interface/`: lines are added, and none goes.
+//! The lists in `interface/` record the public interface of all releases. Lines may be added, but never removed.
 //!
-//! A line `THING needs OTHER` says what a user has to give; such a line may go, and none may come to a thing that is listed.
+//! A line `THING needs OTHER` records a required input. Such a line may be removed, but none may be added for a thing that is
+//! already listed.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-/// Checks that everything on a list is offered still. With `WRITE_RELEASED` set, what came since is added instead.
+/// Checks that everything on a list is still offered. With `WRITE_RELEASED` set, adds the new entries to the list instead.
 pub fn keep(name: &str, offered: &BTreeSet<String>) {
     let path = folder().join(name).with_extension("txt");
     let text = std::fs::read_to_string(&path).unwrap_or_default();
@@ -34,12 +35,12 @@ pub fn keep(name: &str, offered: &BTreeSet<String>) {
     assert!(new.is_empty(), "programs of users that worked with a release do not give this: {new:#?}");
 }
 
-/// What needs something, if the line says that.
+/// Returns `THING` if the line has the form `THING needs OTHER`.
 fn need(line: &str) -> Option<&str> {
     line.split_once(" needs ").map(|(thing, _)| thing)
 }
 
-/// The same from every package.
+/// Returns the directory of the lists, from whichever package this file is compiled in.
 fn folder() -> PathBuf {
     let package = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut folders = package.ancestors().map(|folder| folder.join("tests/released/interface"));

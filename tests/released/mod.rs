@@ -1,4 +1,4 @@
-//! What was released stays usable: see README.md.
+//! Compatibility with earlier releases: see README.md.
 #![allow(clippy::expect_used)]
 
 mod commands;

@@ -1,4 +1,4 @@
-//! A ring that any release runs on loopback, by its own `annulus-node dev`, and a client of it.
+//! Runs a ring of any release on loopback with that release's `annulus-node dev`, and provides a client for it.
 
 use annulus_tests::ring::free_ports;
 use anyhow::{Context, ensure};
@@ -12,15 +12,15 @@ use std::process::{Child, Command, Stdio};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-/// Nodes of each ring here.
+/// Number of nodes in each ring.
 pub const NODES: u16 = 3;
-/// The file of users in a ring's directory.
+/// Name of the ACL file in a ring's directory.
 pub const USERS: &str = "users.acl";
-/// How long anything may take.
+/// Timeout for every wait.
 pub const WAIT_MAX: Duration = Duration::from_secs(60);
 const REPLY_MAX: Duration = Duration::from_secs(20);
 
-/// A ring under way; ended with SIGTERM when dropped.
+/// A running ring. Dropping it stops it with SIGTERM.
 pub struct Ring {
     program: PathBuf,
     dir: PathBuf,
@@ -50,45 +50,45 @@ impl Ring {
         let mut ring = Self { program: program.to_owned(), dir: dir.to_owned(), port, supervisor };
         let output = ring.supervisor.stdout.take().context("no output")?;
         let (said, first) = mpsc::channel();
-        // Whatever it says later must not fill the pipe.
+        // Keep draining the output, so that the pipe never fills up.
         std::thread::spawn(move || BufReader::new(output).lines().for_each(|line| _ = said.send(line.ok())));
-        // Nodes that cannot open their data are started again and again.
+        // A timeout is needed, because nodes that cannot open their data are restarted forever.
         let first = first.recv_timeout(WAIT_MAX).ok().flatten();
         ensure!(first.as_deref() == Some("ready"), "it does not serve; node-0 says: {}", ring.error(0));
         Ok(ring)
     }
 
-    /// Why a node has ended last, by its log.
+    /// Returns the error with which a node last exited, from its log.
     fn error(&self, node: u16) -> String {
         let log = std::fs::read_to_string(self.dir.join(format!("node-{node}.log"))).unwrap_or_default();
         let error = log.rfind("\nError: ").map_or("", |at| &log[at..]);
         error.lines().take(8).collect::<Vec<_>>().join("\n")
     }
 
-    /// What `dev status` says.
+    /// Returns the output of `dev status`.
     pub fn status(&self) -> anyhow::Result<serde_json::Value> {
         let output =
             Command::new(&self.program).args(["dev", "status", "--json", "--dir"]).arg(&self.dir).output()?;
         Ok(serde_json::from_slice(&output.stdout)?)
     }
 
-    /// Process of a node.
+    /// Returns the PID of a node.
     pub fn pid_of(&self, node: usize) -> anyhow::Result<Pid> {
         let pid = self.status()?["nodes"][node]["pid"].as_i64().context("the node has no process")?;
         Ok(Pid::from_raw(i32::try_from(pid)?))
     }
 
-    /// Process of the supervisor, which starts nodes again that have ended.
+    /// Returns the PID of the supervisor, which restarts nodes that exit.
     pub fn supervisor(&self) -> anyhow::Result<Pid> {
         Ok(Pid::from_raw(i32::try_from(self.supervisor.id())?))
     }
 
-    /// Port of a node; its other ports are 1000, 2000 and 3000 above.
+    /// Returns the RESP port of a node. Its other ports are 1000, 2000 and 3000 higher.
     pub fn port(&self, node: u16) -> u16 {
         self.port + node
     }
 
-    /// Logs in at a node.
+    /// Connects to a node and authenticates.
     pub fn client(&self, node: u16) -> anyhow::Result<Client> {
         let mut client = Client::connect(self.port(node))?;
         let reply = client.line("AUTH default swordfish")?;
@@ -96,7 +96,7 @@ impl Ring {
         Ok(client)
     }
 
-    /// Waits until no node holds writes for another.
+    /// Waits until all nodes respond and have delivered their hints.
     pub fn settle(&self) -> anyhow::Result<()> {
         let began = Instant::now();
         loop {
@@ -110,7 +110,7 @@ impl Ring {
         }
     }
 
-    /// Ends it in good order.
+    /// Shuts the ring down gracefully.
     pub fn stop(mut self) -> anyhow::Result<()> {
         kill(self.supervisor()?, Signal::SIGTERM)?;
         let ended = self.supervisor.wait()?;
@@ -118,7 +118,7 @@ impl Ring {
         Ok(())
     }
 
-    /// Waits until the supervisor, which was killed, is gone.
+    /// Waits for the killed supervisor to exit.
     pub fn reap(mut self) -> anyhow::Result<()> {
         self.supervisor.wait()?;
         Ok(())
@@ -129,19 +129,19 @@ impl Drop for Ring {
     fn drop(&mut self) {
         if let (Ok(None), Ok(pid)) = (self.supervisor.try_wait(), self.supervisor()) {
             let _ = kill(pid, Signal::SIGTERM);
-            // A test may have stopped it.
+            // A test may have paused the supervisor with SIGSTOP.
             let _ = kill(pid, Signal::SIGCONT);
             let _ = self.supervisor.wait();
         }
     }
 }
 
-/// Waits until a process does nothing any more, whether or not its parent has noticed.
+/// Waits until a process has exited, whether or not its parent has reaped it.
 pub fn until_ended(process: Pid) -> anyhow::Result<()> {
     let began = Instant::now();
     loop {
         let status = std::fs::read_to_string(format!("/proc/{process}/stat")).unwrap_or_default();
-        // Behind the name, which may have anything in it.
+        // The state follows the command name, which may contain any character.
         if status.rsplit_once(") ").is_none_or(|(_, rest)| rest.starts_with('Z')) {
             return Ok(());
         }
@@ -150,14 +150,14 @@ pub fn until_ended(process: Pid) -> anyhow::Result<()> {
     }
 }
 
-/// A connection that also speaks inline commands.
+/// A connection that also supports inline commands.
 pub struct Client {
     stream: BufReader<TcpStream>,
     parser: Parser,
 }
 
 impl Client {
-    /// Connects, and does not log in.
+    /// Connects without authenticating.
     pub fn connect(port: u16) -> anyhow::Result<Self> {
         let stream = TcpStream::connect(("127.0.0.1", port))?;
         stream.set_read_timeout(Some(REPLY_MAX))?;
@@ -165,20 +165,20 @@ impl Client {
         Ok(Self { stream: BufReader::new(stream), parser: Parser::new() })
     }
 
-    /// Carries out an inline command.
+    /// Executes an inline command.
     pub fn line(&mut self, line: &str) -> anyhow::Result<Value> {
         self.stream.get_mut().write_all(format!("{line}\r\n").as_bytes())?;
         self.reply().with_context(|| format!("no reply to {line}"))
     }
 
-    /// Carries out inline commands in one go.
+    /// Executes inline commands as a pipeline.
     pub fn lines(&mut self, lines: &[String]) -> anyhow::Result<Vec<Value>> {
         let text: String = lines.iter().map(|line| format!("{line}\r\n")).collect();
         self.stream.get_mut().write_all(text.as_bytes())?;
         lines.iter().map(|line| self.reply().with_context(|| format!("no reply to {line}"))).collect()
     }
 
-    /// Carries out commands in one go.
+    /// Executes commands as a pipeline.
     pub fn send(&mut self, commands: &[Cmd]) -> anyhow::Result<Vec<Value>> {
         let packed: Vec<u8> = commands.iter().flat_map(Cmd::get_packed_command).collect();
         self.stream.get_mut().write_all(&packed)?;

@@ -1,5 +1,5 @@
-//! Transactions that are under way when all nodes die: each raises two counters on one slot, so that afterwards both have to be
-//! the same, at least as high as was answered, and at most as high as was asked for.
+//! Transactions that are in flight when all nodes crash. Each increments two counters in one hash slot. Afterwards both counters
+//! must be equal, and between the number of acknowledged transactions and the number sent.
 
 use super::contents::APART;
 use super::ring::{Client, Ring};
@@ -9,19 +9,20 @@ use std::fmt::Write;
 use std::sync::mpsc;
 use std::time::Duration;
 
-/// Pairs of counters, each on a slot of its own and raised by one client.
+/// Number of counter pairs. Each has its own slot and its own client.
 const PAIRS: usize = 24;
-/// How long they are raised after each was once.
+/// How long the clients continue after every pair has been incremented once.
 const MEANWHILE: Duration = Duration::from_secs(1);
 const FIRST_ANSWER_MAX: Duration = Duration::from_secs(20);
 
-/// What became of one pair.
+/// The numbers of acknowledged and sent transactions for one pair.
 struct Raised {
     answered: u64,
     sent: u64,
 }
 
-/// Raises all pairs, at two nodes, until `kill` has ended these. Returns a line for each pair; none if there are no transactions.
+/// Increments all pairs through two nodes until `kill` has killed them. Returns a line for each pair, or nothing if the release
+/// does not support transactions.
 pub fn raise_until(ring: &Ring, kill: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<String> {
     let clients = (0..PAIRS).map(|pair| ring.client(u16::from(pair % 2 == 1)));
     let mut clients = clients.collect::<anyhow::Result<Vec<_>>>()?;
@@ -51,7 +52,7 @@ pub fn raise_until(ring: &Ring, kill: impl FnOnce() -> anyhow::Result<()>) -> an
     })
 }
 
-/// Goes on until the node is gone. Tells of its first answer.
+/// Increments a pair until the node is gone. Signals its first acknowledgement on `answered`.
 fn raise(mut client: Client, pair: usize, answered: &mpsc::Sender<()>) -> Raised {
     let mut raised = Raised { answered: 0, sent: 0 };
     loop {
@@ -73,7 +74,7 @@ fn names(pair: usize) -> [String; 2] {
     ["a", "b"].map(|which| format!("{APART}{pair}}}:{which}"))
 }
 
-/// Whether each pair is what it may be.
+/// Checks that the counters of each pair are equal and within their allowed range.
 pub fn check(client: &mut Client, lines: &str) -> anyhow::Result<()> {
     for line in lines.lines() {
         let numbers: Vec<u64> = line.split(' ').map(str::parse).collect::<Result<_, _>>()?;
@@ -85,7 +86,7 @@ pub fn check(client: &mut Client, lines: &str) -> anyhow::Result<()> {
         };
         let (mut one, mut other) = read()?;
         if one != other {
-            // What was left undecided may have been decided between the two.
+            // An undecided transaction may have been decided between the two reads.
             (one, other) = read()?;
         }
         ensure!(one == other, "of a transaction on pair {pair} one half is there: {one} and {other}");

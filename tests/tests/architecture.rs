@@ -1,11 +1,11 @@
-//! Habits that are tests: which crate may depend on which, and what the algorithms stay free of.
+//! Enforces the architecture: which crates may depend on which, and what the algorithms must not use.
 
 use anyhow::Context;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// What Cargo knows of every workspace member.
+/// Returns Cargo's metadata for every workspace member.
 fn packages() -> anyhow::Result<Vec<serde_json::Value>> {
     let manifest = "../Cargo.toml";
     let output = Command::new(env!("CARGO"))
@@ -85,7 +85,7 @@ fn dependencies_point_one_way() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Source files below a folder, with what they say.
+/// Returns the path and contents of every source file below a directory.
 fn sources(folder: &str) -> anyhow::Result<Vec<(PathBuf, String)>> {
     let (mut folders, mut sources) = (vec![PathBuf::from(folder)], Vec::new());
     while let Some(folder) = folders.pop() {
@@ -172,9 +172,10 @@ fn the_algorithms_read_no_clock_and_no_environment() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Cargo compiles no tests of a library or program whose manifest says `test = false`: that saves a build, and would hide tests.
+/// With `test = false` in the manifest, Cargo skips the tests of a library or binary. That saves a build, but would hide any
+/// tests in it.
 #[test]
-fn what_cargo_does_not_test_has_no_tests() -> anyhow::Result<()> {
+fn targets_with_test_disabled_contain_no_tests() -> anyhow::Result<()> {
     let mut untested = 0;
     for package in packages()? {
         for target in package["targets"].as_array().into_iter().flatten() {

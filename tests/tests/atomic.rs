@@ -1,4 +1,5 @@
-//! Transactions and scripts on keys in different hash slots give the answers of one Redis, to a client that knows nothing of slots.
+//! Transactions and scripts on keys in different hash slots behave as on a single Redis server, for a client that is unaware of
+//! slots.
 
 use crate::backup::{connect, guest, report, set_all};
 use annulus_tests::ring::{Ring, signal};
@@ -36,7 +37,7 @@ fn eval(script: &str, keys: &[String]) -> redis::Cmd {
     eval
 }
 
-/// Runs clients at once, each with its number and a connection, and returns their results.
+/// Runs clients concurrently, each with its number and a connection, and returns their results.
 fn clients<T: Send>(
     ring: &Ring,
     count: u16,
@@ -52,7 +53,7 @@ fn clients<T: Send>(
     })
 }
 
-/// Has clients repeat a step until `work` has returned.
+/// Runs `work` while clients repeat `step` in the background.
 fn meanwhile<T>(
     ring: &Ring,
     count: u16,
@@ -80,7 +81,7 @@ fn two_of(accounts: &[String]) -> [String; 2] {
     [0, 1].map(|index| accounts[chosen.index(index)].clone())
 }
 
-/// Transfers between two random accounts: even clients by `MULTI`, and odd ones by a script.
+/// Transfers between two random accounts: even clients with `MULTI`, and odd ones with a script.
 fn transfer(client: u16, connection: &mut Connection, accounts: &[String]) -> redis::RedisResult<()> {
     let (both, amount) = (two_of(accounts), rand::random_range(1..100));
     if client.is_multiple_of(2) {
@@ -105,7 +106,7 @@ fn check_total(connection: &mut Connection, accounts: &[String]) -> anyhow::Resu
 }
 
 #[test]
-fn one_of_two_clients_that_watch_the_stock_gets_the_last_item() -> anyhow::Result<()> {
+fn only_one_of_two_watching_clients_gets_the_last_item() -> anyhow::Result<()> {
     let (ring, mut connection) = start()?;
     for round in 0..20 {
         let (stock, orders) = (format!("stock:{round}"), format!("orders:{round}"));
@@ -201,7 +202,7 @@ fn scan_in_a_script_returns_about_count_keys() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// `annulus-bench transactions` measures how long it takes.
+/// Its duration is measured by `annulus-bench transactions`.
 #[test]
 fn a_script_deletes_thousands_of_keys_at_once() -> anyhow::Result<()> {
     const SCRIPT: &str = "
@@ -223,7 +224,7 @@ fn a_script_deletes_thousands_of_keys_at_once() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// As a large pipeline of redis-py, which uses `MULTI` by default.
+/// Models a large pipeline of redis-py, which uses `MULTI` by default.
 #[test]
 fn exec_without_watch_succeeds_beyond_the_limits_of_a_transaction() -> anyhow::Result<()> {
     let (_ring, mut connection) = start()?;
@@ -254,7 +255,7 @@ fn a_backup_during_transfers_restores_to_the_right_total() -> anyhow::Result<()>
             _ => transfer(client, connection, &accounts),
         };
         committed.fetch_add(usize::from(done.is_ok()), Relaxed);
-        // A backup causes no errors, but a node that stands still may.
+        // A backup causes no errors, but a paused node may.
         Ok(done.or_else(|error| if is_paused.load(Relaxed) { Ok(()) } else { Err(error) })?)
     };
     let back_up = |name: &str| {

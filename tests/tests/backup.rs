@@ -1,4 +1,4 @@
-//! `annulus-node backup` and `restore`: from a ring of real processes into another one of another size.
+//! `annulus-node backup` and `restore`, between rings of real processes and of different sizes.
 
 use annulus_tests::kvc::sibling_binary;
 use annulus_tests::ring::{Ring, signal, supervise};
@@ -11,13 +11,13 @@ use std::process::{Command, Output};
 use std::time::Duration;
 
 const HOUR_MS: u64 = 3_600_000;
-/// Commands that are sent together.
+/// Number of commands per pipeline.
 const AT_ONCE: usize = 200;
 
 /// A library of functions.
 const LIBRARY: &str = "#!lua name=words\nredis.register_function('word', function() return 'from the backup' end)";
 
-/// Of `age-keygen`.
+/// A key pair from `age-keygen`.
 const PUBLIC_KEY: &str = "age1h8n3eelznecas4sh0x4nmgv5q852vk2lmgz73g9pw8alpftdp3psmlhxcn";
 const SECRET_KEY: &str = "AGE-SECRET-KEY-1CQF4HJFEK4LAJ44G22TQTPCMF3GS0QLZ025K9G2NFEJWET82W4SSG5MS85";
 
@@ -25,24 +25,24 @@ pub(crate) fn connect(ring: &Ring, node: u16) -> anyhow::Result<Connection> {
     Ok(redis::Client::open(format!("redis://{}/", ring.address(node)))?.get_connection()?)
 }
 
-/// Runs one of the programs as a guest of a ring.
+/// Runs an `annulus-node` subcommand as a guest of a ring.
 pub(crate) fn guest(ring: &Ring, words: &[&str]) -> anyhow::Result<Output> {
     guest_with(ring, words, &[])
 }
 
-/// The same with variables in its environment.
+/// Runs an `annulus-node` subcommand as a guest of a ring, with additional environment variables.
 pub(crate) fn guest_with(ring: &Ring, words: &[&str], variables: &[(&str, &str)]) -> anyhow::Result<Output> {
     run(Command::new(sibling_binary("annulus-node")?).envs(variables.iter().copied()), ring, words)
 }
 
-/// Has a command run one of the programs: it is the program's, or ends with its path.
+/// Runs a subcommand through `command`, which is either `annulus-node` or a wrapper whose last argument is its path.
 fn run(command: &mut Command, ring: &Ring, words: &[&str]) -> anyhow::Result<Output> {
     let output = as_guest(command, ring, words)?.output()?;
     println!("{words:?}: {} {}", output.status, String::from_utf8_lossy(&output.stderr));
     Ok(output)
 }
 
-/// The same, yet to be started.
+/// Adds a subcommand and the flags for connecting to a ring to `command`, without starting it.
 pub(crate) fn as_guest<'a>(
     command: &'a mut Command,
     ring: &Ring,
@@ -62,13 +62,13 @@ pub(crate) fn as_guest<'a>(
     Ok(command)
 }
 
-/// What the last line of a program's log says.
+/// Parses the JSON report in the last line of a subcommand's log.
 pub(crate) fn report(output: &Output) -> anyhow::Result<serde_json::Value> {
     let log = String::from_utf8_lossy(&output.stderr);
     Ok(serde_json::from_str(log.lines().last().context("it said nothing")?)?)
 }
 
-/// Writes strings, many at once: one after the other, each would wait for disks.
+/// Writes strings in pipelines, because sequential writes would each wait for a disk sync.
 pub(crate) fn set_all(
     connection: &mut Connection,
     items: impl Iterator<Item = (String, Vec<u8>)>,
@@ -84,7 +84,7 @@ pub(crate) fn set_all(
     Ok(())
 }
 
-/// Keys of every type, some in another database, some that expire.
+/// Writes keys of every type, including some in another database and some that expire.
 pub(crate) fn fill(connection: &mut Connection) -> anyhow::Result<()> {
     set_all(connection, (0..500).map(|number| (format!("string:{number}"), vec![b'x'; number])))?;
     let mut pipe = redis::pipe();
@@ -110,7 +110,7 @@ pub(crate) fn fill(connection: &mut Connection) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// All keys, with what DUMP says of them and when they expire.
+/// Returns all keys, with their `DUMP` output and expiry time.
 pub(crate) fn everything(connection: &mut Connection) -> anyhow::Result<BTreeMap<String, (Vec<u8>, i64)>> {
     let mut all = BTreeMap::new();
     for database in [0, 3] {
@@ -132,7 +132,7 @@ pub(crate) fn everything(connection: &mut Connection) -> anyhow::Result<BTreeMap
     Ok(all)
 }
 
-/// Damages the largest file of a backup.
+/// Corrupts the largest file of a backup, and returns its name.
 fn flip_a_bit(folder: &Path) -> anyhow::Result<String> {
     let files = std::fs::read_dir(folder)?.collect::<Result<Vec<_>, _>>()?;
     let size = |file: &std::fs::DirEntry| file.metadata().map_or(0, |metadata| metadata.len());
@@ -173,7 +173,7 @@ fn a_backup_is_restored_into_a_ring_of_another_size() -> anyhow::Result<()> {
     let word = |to: &mut Connection| cmd("FCALL").arg("word").arg(0).query::<String>(to);
     ensure!(word(&mut to)? == "from the backup");
 
-    // Once more, it finds that all is done. Another one is refused, but for keys that are chosen.
+    // Repeating the restore does nothing. A different restore is rejected unless it selects keys.
     let _: () = to.set("string:9", "newer")?;
     ensure!(guest(&other, &["restore", "--from", &latest])?.status.success());
     ensure!(to.get::<_, String>("string:9")? == "newer");
@@ -185,7 +185,8 @@ fn a_backup_is_restored_into_a_ring_of_another_size() -> anyhow::Result<()> {
     ensure!(word(&mut to)? == "newer", "a library is no key that was chosen");
     ensure!(to.get::<_, String>("string:9")? == "xxxxxxxxx" && to.get::<_, String>("string:10")? == "newer");
 
-    // The older one goes once the newer is there, and damage is named. A ring that was started again is the same.
+    // Retention deletes the older backup once the newer one exists, and a restore names a corrupt file. A restarted ring counts
+    // as the same cluster.
     ring.stop()?;
     ring.supervisor = supervise(ring.dir.path(), ring.resp_port, &[], &[])?;
     ensure!(guest(&ring, &["backup", "--to", &url, "--name", "second", "--keep", "1"])?.status.success());
@@ -198,9 +199,9 @@ fn a_backup_is_restored_into_a_ring_of_another_size() -> anyhow::Result<()> {
     other.stop()
 }
 
-/// What was there before is in it, each key once, and only who has the secret key gets it back.
+/// The backup contains each existing key exactly once, and can be restored only with the secret key.
 #[test]
-fn a_backup_is_whole_though_a_node_is_killed_and_the_ring_grows_meanwhile() -> anyhow::Result<()> {
+fn backup_is_complete_despite_node_crash_and_scale_out() -> anyhow::Result<()> {
     const KEYS: u64 = 4000;
     let mut ring = Ring::start(&["--nodes", "3", "--partitions", "64"])?;
     let folder = tempfile::tempdir()?;
@@ -235,7 +236,7 @@ fn a_backup_is_whole_though_a_node_is_killed_and_the_ring_grows_meanwhile() -> a
     ring.stop()
 }
 
-/// Writes values that no compression makes small.
+/// Writes incompressible values.
 fn fill_with_noise(connection: &mut Connection, keys: u64) -> anyhow::Result<()> {
     let item = |number| {
         let noise = std::iter::successors(Some(number + 1), |last: &u64| {
@@ -246,7 +247,7 @@ fn fill_with_noise(connection: &mut Connection, keys: u64) -> anyhow::Result<()>
     set_all(connection, (0..keys).map(item))
 }
 
-/// A part of the damaged one is there by then. No client was let in, so it can go.
+/// The failed restore has loaded part of the corrupt backup. No client was admitted, so that data can be discarded.
 #[test]
 fn a_restore_that_failed_begins_anew_from_another_backup() -> anyhow::Result<()> {
     const KEYS: u64 = 2000;
@@ -264,28 +265,28 @@ fn a_restore_that_failed_begins_anew_from_another_backup() -> anyhow::Result<()>
     ensure!(guest(&other, &["restore", "--from", &damaged])?.status.code() == Some(2));
     let count = |connection: &mut Connection| everything(connection).map(|all| all.len() as u64);
     ensure!(count(&mut to)? > 0, "nothing of the damaged one was restored, so this shows nothing");
-    // Clients may have been let in since, so another Job does not go on with it.
+    // Clients may have been admitted since, so a different Job does not resume the restore.
     let other_job = guest_with(&other, &["restore", "--from", &damaged], &[("ANNULUS_JOB_UID", "another")])?;
     ensure!(report(&other_job)?["message"].to_string().contains("was not completed"), "{other_job:?}");
     let refused = guest(&other, &["restore", "--from", &good])?;
     let why = report(&refused)?["message"].as_str().context("no message")?.to_owned();
     ensure!(refused.status.code() == Some(2) && why.contains("--anew"), "{why}");
 
-    // As the operator says it.
+    // The operator sets this option through the environment.
     let anew = [("ANNULUS_RESTORE_ANEW", "true")];
     let restored = guest_with(&other, &["restore", "--from", &good], &anew)?;
     ensure!(restored.status.success() && report(&restored)?["keys"] == KEYS, "{restored:?}");
     ensure!(everything(&mut to)?.keys().all(|key| key.contains("noise:")) && count(&mut to)? == KEYS);
-    // What is complete stays.
+    // A completed restore is never discarded.
     ensure!(guest_with(&other, &["restore", "--from", &damaged], &anew)?.status.code() == Some(2));
     ensure!(count(&mut to)? == KEYS);
     ring.stop()?;
     other.stop()
 }
 
-/// As after a loss of all copies: clients have gone on, and write while the backup is brought back.
+/// Models recovery from the loss of all copies: clients have continued, and write during the restore.
 #[test]
-fn a_restore_of_what_is_missing_spares_newer_writes() -> anyhow::Result<()> {
+fn restore_only_missing_preserves_newer_writes() -> anyhow::Result<()> {
     const KEYS: u64 = 1500;
     const CLIENTS: u64 = 4;
     let mut ring = Ring::start(&["--nodes", "3", "--partitions", "64"])?;
@@ -308,12 +309,13 @@ fn a_restore_of_what_is_missing_spares_newer_writes() -> anyhow::Result<()> {
     let write = |first: u64, end: u64| -> anyhow::Result<()> {
         let mut client = connect(&ring, u16::try_from(first % 3)?)?;
         for number in (first..end).step_by(usize::try_from(CLIENTS)?) {
-            // A change, which takes its turn: a value may be hidden by what is written in the very same moment.
+            // `GET` makes this a transaction, which is serialized with the restore. A plain write could be overwritten by a
+            // simultaneous one.
             cmd("SET").arg(format!("noise:{number}")).arg(&["newer", "GET"]).exec(&mut client)?;
         }
         Ok(())
     };
-    // The last writes wait for the end of the restore, so that it finds keys missing however late it starts.
+    // The last writes wait until the restore has finished, so that it finds missing keys however late it starts.
     let held_back = KEYS - CLIENTS;
     let restored = std::thread::scope(|scope| {
         let clients: Vec<_> = (0..CLIENTS).map(|first| scope.spawn(move || write(first, held_back))).collect();
@@ -341,7 +343,7 @@ fn a_restore_of_what_is_missing_spares_newer_writes() -> anyhow::Result<()> {
     ring.stop()
 }
 
-/// Of many in one hash slot.
+/// The backup's memory stays bounded, even with many large collections in one hash slot.
 #[test]
 fn a_backup_holds_one_large_collection_at_a_time() -> anyhow::Result<()> {
     const LISTS: usize = 20;
@@ -355,7 +357,7 @@ fn a_backup_holds_one_large_collection_at_a_time() -> anyhow::Result<()> {
     for (list, at) in (0..LISTS).flat_map(|list| (0..ELEMENTS).map(move |at| (list, at))) {
         let _: () = client.rpush(format!("{{large}}:{list}"), element(list, at))?;
     }
-    // The shell tells its process, which the program then is.
+    // The shell records its PID, which the backup inherits through `exec`.
     let pid = folder.path().join("pid");
     let mut command = Command::new("sh");
     command.args(["-c", "echo $$ > \"$0\" && exec \"$@\""]).arg(&pid).arg(sibling_binary("annulus-node")?);
@@ -386,7 +388,7 @@ fn a_backup_holds_one_large_collection_at_a_time() -> anyhow::Result<()> {
     ring.stop()
 }
 
-/// The most memory that a process has had, in bytes, by the file that its number is in.
+/// Returns the peak resident memory, in bytes, of the process whose PID is in this file.
 fn highest_memory(pid: &Path) -> Option<usize> {
     let pid = std::fs::read_to_string(pid).ok()?;
     let status = std::fs::read_to_string(format!("/proc/{}/status", pid.trim())).ok()?;
@@ -394,9 +396,9 @@ fn highest_memory(pid: &Path) -> Option<usize> {
     Some(highest.trim().trim_end_matches(" kB").parse::<usize>().ok()? << 10)
 }
 
-/// On a file system that only the program sees.
+/// Uses a small file system in a private mount namespace.
 #[test]
-fn a_backup_without_room_ends_at_once_and_says_so() -> anyhow::Result<()> {
+fn backup_to_a_full_disk_fails_immediately_with_a_clear_error() -> anyhow::Result<()> {
     let mut ring = Ring::start(&["--nodes", "3"])?;
     let folder = tempfile::tempdir()?;
     fill_with_noise(&mut connect(&ring, 0)?, 500)?;
@@ -412,7 +414,7 @@ fn a_backup_without_room_ends_at_once_and_says_so() -> anyhow::Result<()> {
     ring.stop()
 }
 
-/// Its nodes have no room to retain snapshots.
+/// The nodes have no space to retain snapshots.
 #[test]
 fn a_cluster_with_full_disks_is_backed_up() -> anyhow::Result<()> {
     let mut ring = Ring::start(&["--nodes", "3", "--partitions", "16"])?;
@@ -428,9 +430,9 @@ fn a_cluster_with_full_disks_is_backed_up() -> anyhow::Result<()> {
     ring.stop()
 }
 
-/// What was lost is not in the newest backup, and must not go with the older ones.
+/// Backups taken after a data loss lack the lost data, so retention must keep the last backup from before it.
 #[test]
-fn a_loss_takes_neither_the_good_backup_nor_its_place() -> anyhow::Result<()> {
+fn backups_after_data_loss_do_not_displace_the_last_good_backup() -> anyhow::Result<()> {
     let (mut ring, mut other) = (Ring::start(&["--nodes", "3"])?, Ring::start(&["--nodes", "3"])?);
     let folder = tempfile::tempdir()?;
     let url = format!("file://{}", folder.path().display());
@@ -460,7 +462,7 @@ fn a_loss_takes_neither_the_good_backup_nor_its_place() -> anyhow::Result<()> {
         "{said}"
     );
 
-    // A loss that nobody has noticed.
+    // A loss that has not been detected.
     cmd("FLUSHALL").exec(&mut client)?;
     backup("empty", &[])?;
     let refused = guest(&other, &["restore", "--from", &url])?;

@@ -1,4 +1,4 @@
-//! `annulus-node dev`: a ring of real processes on loopback, scaled and hurt under load.
+//! `annulus-node dev`: a ring of real processes on loopback, with scaling and faults under load.
 
 use annulus_tests::kvc::sibling_binary;
 use annulus_tests::ring::{Ring, signal, supervise};
@@ -32,7 +32,7 @@ async fn verify(addresses: &[String], workload: Workload, failures_allowed: bool
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn scaled_out_and_in_under_load_nothing_is_lost() -> anyhow::Result<()> {
+async fn scaling_out_and_in_under_load_loses_nothing() -> anyhow::Result<()> {
     let mut ring = Ring::start(&["--nodes", "3", "--partitions", "256"])?;
     let (addresses, workload) = under_load(&ring).await?;
     for nodes in [5, 3, 4] {
@@ -63,7 +63,7 @@ async fn a_killed_node_loses_nothing_and_catches_up() -> anyhow::Result<()> {
 }
 
 #[test]
-fn programs_end_quietly_when_nobody_reads_on() -> anyhow::Result<()> {
+fn binaries_exit_quietly_when_stdout_is_closed() -> anyhow::Result<()> {
     let ring = Ring::start(&["--nodes", "3", "--partitions", "64"])?;
     let dir = ring.dir.path().display().to_string();
     for (program, arguments) in
@@ -77,14 +77,14 @@ fn programs_end_quietly_when_nobody_reads_on() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Of some items two of the three replicas are gone for good, and with them any quorum of its holders.
+/// Some keys permanently lose two of their three replicas, and therefore their quorum.
 #[tokio::test(flavor = "multi_thread")]
 async fn two_nodes_that_lose_their_disks_at_once_are_filled_from_who_is_left() -> anyhow::Result<()> {
     let mut ring = Ring::start(&["--nodes", "3", "--partitions", "256"])?;
     ring.scale(4)?;
     let (addresses, workload) = under_load(&ring).await?;
     let ledger = workload.stop().await?;
-    // What was acknowledged is on its way to the third replica, too.
+    // Let the acknowledged writes reach the third replica too.
     tokio::time::sleep(Duration::from_secs(2)).await;
     let epoch = ring.status()?["epoch"].as_u64();
     for node in [2, 3] {
@@ -104,7 +104,7 @@ async fn two_nodes_that_lose_their_disks_at_once_are_filled_from_who_is_left() -
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_ring_started_again_has_its_data() -> anyhow::Result<()> {
+async fn restarted_ring_retains_its_data() -> anyhow::Result<()> {
     let mut ring = Ring::start(&["--nodes", "3", "--partitions", "256"])?;
     let (addresses, workload) = under_load(&ring).await?;
     let ledger = workload.stop().await?;
@@ -118,7 +118,7 @@ async fn a_ring_started_again_has_its_data() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_walk_at_a_node_that_was_away_shows_what_was_written_meanwhile() -> anyhow::Result<()> {
+async fn scan_on_a_restarted_node_returns_keys_written_while_it_was_down() -> anyhow::Result<()> {
     use nix::sys::signal::Signal::{SIGKILL, SIGSTOP};
     const KEYS: usize = 2_000;
     let mut ring = Ring::start(&["--nodes", "3", "--partitions", "256"])?;
@@ -133,7 +133,7 @@ async fn a_walk_at_a_node_that_was_away_shows_what_was_written_meanwhile() -> an
         }
         pipe.exec(&mut other)?;
     }
-    // What has been sent to it is gone with it, and anti-entropy has yet to begin when it is back.
+    // The writes sent to the node are lost with it, and it returns before anti-entropy starts.
     signal(away, SIGKILL)?;
     let back = Instant::now();
     let mut returned = loop {
@@ -153,7 +153,7 @@ async fn a_walk_at_a_node_that_was_away_shows_what_was_written_meanwhile() -> an
     ring.stop()
 }
 
-/// Tries to take a lock that expires late. Returns whether it was free.
+/// Tries to acquire a lock with a long expiry. Returns whether it was free.
 fn take(connection: &mut redis::Connection, lock: &str, owner: &str) -> redis::RedisResult<bool> {
     let set = redis::cmd("SET")
         .arg(lock)
@@ -165,15 +165,15 @@ fn take(connection: &mut redis::Connection, lock: &str, owner: &str) -> redis::R
     Ok(set?.is_some())
 }
 
-/// Gives a lock back as libraries do: if it is still the owner's. Returns whether it was.
+/// Releases a lock if this owner still holds it, as client libraries do. Returns whether it did.
 fn give_back(connection: &mut redis::Connection, lock: &str, owner: &str) -> redis::RedisResult<bool> {
     const SCRIPT: &str =
         "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('del', KEYS[1]) end return 0";
     redis::cmd("EVAL").arg(SCRIPT).arg(1).arg(lock).arg(owner).query(connection)
 }
 
-/// Does something that may fail while another node takes over. A command that fails may have taken place, which `has_taken_place`
-/// then tells.
+/// Retries a command that may fail during a failover. A failed command may have been executed, which `has_taken_place` checks
+/// before each retry.
 fn certainly<T>(
     connection: &mut redis::Connection,
     mut command: impl FnMut(&mut redis::Connection) -> redis::RedisResult<T>,
@@ -197,7 +197,7 @@ fn owner(connection: &mut redis::Connection, lock: &str) -> redis::RedisResult<O
     redis::cmd("GET").arg(lock).query(connection)
 }
 
-/// Tries to take a lock, which this owner does not have.
+/// Tries to acquire a lock that this owner does not hold, with retries.
 fn take_certainly(connection: &mut redis::Connection, lock: &str, name: &str) -> redis::RedisResult<bool> {
     let is_owner = |connection: &mut redis::Connection| {
         Ok(owner(connection, lock)?.is_some_and(|owner| owner == name).then_some(true))
@@ -206,13 +206,13 @@ fn take_certainly(connection: &mut redis::Connection, lock: &str, name: &str) ->
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn locks_and_transactions_need_no_single_node() -> anyhow::Result<()> {
+async fn locks_and_transactions_stay_available_while_any_node_is_paused() -> anyhow::Result<()> {
     use nix::sys::signal::Signal::{SIGCONT, SIGSTOP};
     const AGAIN_WITHIN: Duration = Duration::from_secs(5);
     let mut ring = Ring::start(&["--nodes", "3", "--partitions", "256"])?;
     let connect =
         |node| anyhow::Ok(redis::Client::open(format!("redis://{}/", ring.address(node)))?.get_connection()?);
-    // A large key that is named often is held once.
+    // A large key that a transaction accesses many times is held in memory only once.
     let mut connection = connect(0)?;
     redis::cmd("HSET").arg("large").arg("field").arg("x".repeat(100_000)).exec(&mut connection)?;
     let mut together = redis::pipe();
@@ -221,7 +221,7 @@ async fn locks_and_transactions_need_no_single_node() -> anyhow::Result<()> {
         together.hset("large", field, 1);
     }
     together.exec(&mut connection)?;
-    // So many slots that each node coordinates some of them.
+    // Enough slots that each node leads some of them.
     let locks: Vec<String> = (0..24).map(|number| format!("lock-{number}")).collect();
     for away in 0..3 {
         let (mut one, mut other) = (connect((away + 1) % 3)?, connect((away + 2) % 3)?);
@@ -231,7 +231,7 @@ async fn locks_and_transactions_need_no_single_node() -> anyhow::Result<()> {
         let stopped = ring.pid_of(usize::from(away))?;
         signal(stopped, SIGSTOP)?;
         let began = Instant::now();
-        // What fails may have taken place, so it is asked again whether the lock is free.
+        // A failed release may have been executed, so retry until the lock is known to be free.
         for (lock, connection) in locks.iter().flat_map(|lock| [(lock, 0), (lock, 1)]) {
             let connection = if connection == 0 { &mut one } else { &mut other };
             while let Err(error) = give_back(connection, lock, "before") {
@@ -256,7 +256,7 @@ async fn locks_and_transactions_need_no_single_node() -> anyhow::Result<()> {
             ensure!(counted == expected, "{counted:?}");
         }
         signal(stopped, SIGCONT)?;
-        // It does not know what it has missed, and still considers itself the coordinator.
+        // The resumed node is unaware of what it has missed, and still considers itself the leader.
         let mut returned = connect(away)?;
         let back = Instant::now();
         for lock in &locks {
@@ -277,14 +277,14 @@ async fn locks_and_transactions_need_no_single_node() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_was_held_up_for_a_moment_fails_no_request() -> anyhow::Result<()> {
+async fn briefly_paused_node_fails_no_request_after_resuming() -> anyhow::Result<()> {
     use nix::sys::signal::Signal::{SIGCONT, SIGSTOP};
     let mut ring = Ring::start(&["--nodes", "3", "--partitions", "256"])?;
     let held_up = ring.pid_of(0)?;
     let mut client = redis::Client::open(format!("redis://{}/", ring.address(0)))?.get_connection()?;
     for round in 0..5 {
         signal(held_up, SIGSTOP)?;
-        // So long that its peers take it for dead.
+        // Long enough for its peers to consider it down.
         tokio::time::sleep(Duration::from_millis(1_500)).await;
         signal(held_up, SIGCONT)?;
         let back = Instant::now();
@@ -304,7 +304,7 @@ async fn a_node_that_was_held_up_for_a_moment_fails_no_request() -> anyhow::Resu
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_left_serves_on_until_maps_of_the_ring_are_made_anew() -> anyhow::Result<()> {
+async fn removed_node_keeps_serving_until_clients_refresh_their_slot_maps() -> anyhow::Result<()> {
     let mut ring = Ring::start(&["--nodes", "3", "--partitions", "256"])?;
     ring.scale(4)?;
     let mut leaver = redis::Client::open(format!("redis://{}/", ring.address(3)))?.get_connection()?;

@@ -1,4 +1,4 @@
-//! A cluster that follows another one by its backups, and takes over: rings of real processes.
+//! A standby cluster that applies the primary's backups and is then promoted, with rings of real processes.
 
 use crate::backup::{as_guest, connect, everything, fill, guest, guest_with, report, set_all};
 use annulus_tests::kvc::sibling_binary;
@@ -16,13 +16,13 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
-/// As the operator says it while clients are kept out.
+/// The operator sets this while clients are blocked.
 const ANEW: [(&str, &str); 1] = [("ANNULUS_RESTORE_ANEW", "true")];
 
-/// Between two backups.
+/// Interval between backups.
 const PAUSE: Duration = Duration::from_millis(180);
 
-/// The program that has a ring follow the backups in a folder.
+/// The process that keeps a standby ring up to date with the backups in a directory.
 struct Follower {
     program: Child,
     port: u16,
@@ -40,7 +40,7 @@ impl Follower {
         Ok(Self { program: as_guest(&mut command, ring, &[words, &["--http", &http]].concat())?.spawn()?, port })
     }
 
-    /// What it says of itself.
+    /// Returns its progress report.
     fn progress(&self) -> anyhow::Result<serde_json::Value> {
         let mut stream = TcpStream::connect(("127.0.0.1", self.port))?;
         stream.write_all(b"GET /progress HTTP/1.0\r\n\r\n")?;
@@ -50,7 +50,7 @@ impl Follower {
         Ok(serde_json::from_str(body)?)
     }
 
-    /// Waits until it says something.
+    /// Waits until its progress report satisfies `says`.
     fn wait(&self, what: &str, says: impl Fn(&serde_json::Value) -> bool) -> anyhow::Result<serde_json::Value> {
         let until = Instant::now() + Duration::from_secs(60);
         loop {
@@ -63,7 +63,7 @@ impl Follower {
         }
     }
 
-    /// Waits until the ring is equal to a backup.
+    /// Waits until the ring has applied the named backup.
     fn wait_for(&self, url: &str, name: &str) -> anyhow::Result<()> {
         let path = format!("{}/{name}/manifest.json", url.trim_start_matches("file://"));
         let manifest: serde_json::Value = serde_json::from_slice(&std::fs::read(path)?)?;
@@ -79,14 +79,14 @@ impl Drop for Follower {
 }
 
 #[test]
-fn a_ring_is_made_equal_to_one_backup_after_the_other_and_takes_over() -> anyhow::Result<()> {
+fn standby_applies_successive_backups_and_is_promoted() -> anyhow::Result<()> {
     let (mut ring, mut other) =
         (Ring::start(&["--nodes", "3", "--partitions", "64"])?, Ring::start(&["--nodes", "4"])?);
     let folder = tempfile::tempdir()?;
     let url = format!("file://{}", folder.path().display());
     let (mut from, mut to) = (connect(&ring, 0)?, connect(&other, 1)?);
     let backup = |name: &str| -> anyhow::Result<()> {
-        // Times are told in seconds.
+        // Backup times have a resolution of one second.
         std::thread::sleep(Duration::from_secs(1));
         let made = guest(&ring, &["backup", "--to", &url, "--name", name])?;
         ensure!(made.status.success(), "{made:?}");
@@ -100,7 +100,7 @@ fn a_ring_is_made_equal_to_one_backup_after_the_other_and_takes_over() -> anyhow
     follower.wait_for(&url, "first")?;
     ensure!(everything(&mut from)? == everything(&mut to)?, "the first one is not there");
 
-    // Of everything something changes, and much is deleted.
+    // Change keys of every type, and delete many.
     cmd("DEL").arg((0..200).map(|number| format!("string:{number}")).collect::<Vec<_>>()).exec(&mut from)?;
     set_all(&mut from, (300..320).map(|number| (format!("string:{number}"), b"changed".to_vec())))?;
     let _: () = from.del(&["list:3", "hash:4", "stream:5"])?;
@@ -115,13 +115,13 @@ fn a_ring_is_made_equal_to_one_backup_after_the_other_and_takes_over() -> anyhow
     let libraries: Vec<Value> = cmd("FUNCTION").arg("LIST").query(&mut to)?;
     ensure!(libraries.is_empty(), "{libraries:?}");
 
-    // The program ends, and the last backup is taken over by the one that lets clients in.
+    // Stop following. The restore that promotes the standby applies the last backup.
     drop(follower);
     let _: () = from.del("string:400")?;
     let _: () = from.set("newest", "x")?;
     backup("third")?;
     let expected = everything(&mut from)?;
-    // What clients have written since may go only if somebody says so, and a name that is mistyped is no backup.
+    // Client writes may be discarded only with an explicit option, and a mistyped backup name is rejected.
     let refused = guest(&other, &["restore", "--from", &url])?;
     ensure!(refused.status.code() == Some(2), "{refused:?}");
     let refused = guest_with(&other, &["restore", "--from", &format!("{url}/thrid")], &ANEW)?;
@@ -129,16 +129,16 @@ fn a_ring_is_made_equal_to_one_backup_after_the_other_and_takes_over() -> anyhow
     let done = guest_with(&other, &["restore", "--from", &url], &ANEW)?;
     ensure!(done.status.success() && report(&done)?["name"] == "third", "{done:?}");
     ensure!(expected == everything(&mut to)?, "the last one is not there");
-    // The first one is still there, and hears of it.
+    // The old primary is still running, and learns of the promotion.
     let made = guest(&ring, &["backup", "--to", &url])?;
     ensure!(report(&made)?["takenOver"].is_string(), "{made:?}");
     ring.stop()?;
     other.stop()
 }
 
-/// As in an empty cluster that clients use already: a pod is evicted, and the next one goes on.
+/// Models a restore into an empty cluster that clients already use: its pod is evicted, and the next pod resumes it.
 #[test]
-fn a_restore_that_was_interrupted_deletes_nothing_that_clients_wrote() -> anyhow::Result<()> {
+fn resumed_restore_preserves_client_writes() -> anyhow::Result<()> {
     const KEYS: u64 = 20_000;
     const TRIES_MAX: usize = 3;
     let mut ring = Ring::start(&["--nodes", "3"])?;
@@ -146,7 +146,7 @@ fn a_restore_that_was_interrupted_deletes_nothing_that_clients_wrote() -> anyhow
     let url = format!("file://{}", folder.path().display());
     set_all(&mut connect(&ring, 0)?, (0..KEYS).map(|number| (format!("key:{number}"), vec![b'x'; 100])))?;
     ensure!(guest(&ring, &["backup", "--to", &url, "--name", "one"])?.status.success());
-    // On a busy machine, a restore may be complete before it is killed.
+    // On a busy machine, a restore may finish before it is killed.
     for _ in 0..TRIES_MAX {
         let mut other = Ring::start(&["--nodes", "3"])?;
         let mut to = connect(&other, 0)?;
@@ -158,7 +158,7 @@ fn a_restore_that_was_interrupted_deletes_nothing_that_clients_wrote() -> anyhow
         ensure!(guest(&other, &["restore", "--from", &url])?.status.success());
         ensure!(to.exists("of a client")? && count(&mut to)? == KEYS + 1);
 
-        // One that follows from then on, with clients kept out, says how far it is.
+        // If the ring becomes a standby after an interrupted restore, with clients blocked, it reports its recovery point.
         cmd("FLUSHALL").exec(&mut to)?;
         if interrupt_restore(&other, &format!("{url}/one"))? == KEYS {
             continue;
@@ -171,7 +171,7 @@ fn a_restore_that_was_interrupted_deletes_nothing_that_clients_wrote() -> anyhow
     anyhow::bail!("in each of {TRIES_MAX} tries, a restore was complete before it was interrupted")
 }
 
-/// Kills a restore as soon as it has written keys. Returns how many the ring has then.
+/// Kills a restore as soon as it has written keys. Returns the number of keys in the ring.
 fn interrupt_restore(ring: &Ring, from: &str) -> anyhow::Result<u64> {
     let mut restore = Follower::start_as(ring, &["restore", "--from", from])?;
     let until = Instant::now() + Duration::from_secs(60);
@@ -189,9 +189,10 @@ fn interrupt_restore(ring: &Ring, from: &str) -> anyhow::Result<u64> {
     Ok(keys)
 }
 
-/// The pod that has taken over is killed before it has said so, and the next one finds what clients have written since.
+/// The pod that promoted the standby is killed before it reports that, and the next pod must preserve the clients' writes since
+/// then.
 #[test]
-fn a_planned_switch_can_be_run_twice() -> anyhow::Result<()> {
+fn planned_switchover_is_idempotent() -> anyhow::Result<()> {
     let (mut ring, mut other) = (Ring::start(&["--nodes", "3"])?, Ring::start(&["--nodes", "3"])?);
     let folder = tempfile::tempdir()?;
     let url = format!("file://{}", folder.path().display());
@@ -208,7 +209,7 @@ fn a_planned_switch_can_be_run_twice() -> anyhow::Result<()> {
     other.stop()
 }
 
-/// Has each of some keys hold anything, or nothing. Much of it is the same each time.
+/// Writes a value of a random type, or nothing, to each of a fixed set of keys. Many values are the same in each call.
 fn write_anything(client: &mut Connection, random: &mut StdRng) -> anyhow::Result<()> {
     const KEYS: usize = 1500;
     const EXPIRES_AT_MS: u64 = 4_000_000_000_000;
@@ -216,7 +217,7 @@ fn write_anything(client: &mut Connection, random: &mut StdRng) -> anyhow::Resul
     for key in 0..KEYS {
         let key = format!("any:{key}");
         let few: Vec<u8> = (0..random.random_range(1..4)).collect();
-        // Of several pages, from one to three of which differ.
+        // Large collections have several pages, of which one to three differ between calls.
         let many: Vec<u32> = (0..random.random_range(0..3)).chain(10..1500).collect();
         match random.random_range(0..60) {
             0..20 => continue,
@@ -239,9 +240,10 @@ fn write_anything(client: &mut Connection, random: &mut StdRng) -> anyhow::Resul
     Ok(pipe.exec(client)?)
 }
 
-/// Whatever the cluster holds, and programs that were killed have left there. `FOLLOW_SEED`: of another run.
+/// Killed restores leave the standby in an arbitrary state, from which any backup must apply correctly. `FOLLOW_SEED` replays a
+/// run.
 #[test]
-fn from_any_state_any_backup_makes_both_equal() -> anyhow::Result<()> {
+fn standby_matches_any_backup_after_interrupted_restores() -> anyhow::Result<()> {
     const BACKUPS: usize = 4;
     const INTERRUPTIONS: usize = 6;
     let seed = std::env::var("FOLLOW_SEED").map_or_else(|_| Ok(rand::random()), |seed| seed.parse())?;
@@ -276,7 +278,8 @@ fn from_any_state_any_backup_makes_both_equal() -> anyhow::Result<()> {
     other.stop()
 }
 
-/// Keys with the hash tags 40 and 44 are read last, those with 10 first. What is written, how it is moved, and how it is read.
+/// For each case: the command that writes a key, those that move it, and the one that reads it. A backup reads the hash tag 10
+/// first, and 40 and 44 last.
 const MOVES: [(&str, &[&str], &str); 8] = [
     (
         "RPUSH {40}a 1 2 3 4 5",
@@ -291,7 +294,7 @@ const MOVES: [(&str, &[&str], &str); 8] = [
     ("RPUSH {44}long first", &["LMOVE {44}long {10}long RIGHT LEFT"], "LRANGE {44}long 0 -1"),
     ("RPUSH {40}long first", &["RENAME {40}long {10}long2"], "LRANGE {40}long 0 -1"),
 ];
-/// Items that go round in lists of these hash tags.
+/// Number of items that circulate through the lists with the hash tags in `TAGS`.
 const ITEMS: u32 = 60;
 const TAGS: [u32; 6] = [48, 14, 53, 12, 18, 57];
 
@@ -304,7 +307,7 @@ fn read_moved(client: &mut Connection) -> anyhow::Result<Vec<Value>> {
     MOVES.iter().map(|(_, _, read)| say(client, read)).collect()
 }
 
-/// Moves items from one list to the next, for as long as told.
+/// Moves items from each list to the next while `goes_on` returns true.
 fn go_round(mut client: Connection, goes_on: impl Fn() -> bool) -> anyhow::Result<()> {
     for pair in TAGS.iter().zip(TAGS.iter().cycle().skip(1)).cycle().take_while(|_| goes_on()) {
         say(&mut client, &format!("LMOVE {{{}}}round {{{}}}round LEFT RIGHT", pair.0, pair.1))?;
@@ -313,7 +316,7 @@ fn go_round(mut client: Connection, goes_on: impl Fn() -> bool) -> anyhow::Resul
     Ok(())
 }
 
-/// Whether everything is there that was moved.
+/// Checks that all moved data is present.
 fn check_moved(client: &mut Connection, before: &[Value]) -> anyhow::Result<()> {
     for ((found, before), (_, moves, _)) in read_moved(client)?.iter().zip(before).zip(MOVES) {
         ensure!(found == before, "after {moves:?}: {:.200}", format!("{found:?}"));
@@ -329,15 +332,15 @@ fn check_moved(client: &mut Connection, before: &[Value]) -> anyhow::Result<()> 
     Ok(())
 }
 
-/// Keys that nodes hold, hidden ones too.
+/// Returns the number of keys that a node stores, including internal keys.
 fn stored_keys(ring: &Ring) -> anyhow::Result<u64> {
     ring.status()?["nodes"][0]["keys"].as_u64().context("it does not say how many keys it has")
 }
 
 #[test]
-fn what_is_moved_to_another_hash_slot_during_a_backup_is_in_it() -> anyhow::Result<()> {
+fn backup_contains_data_moved_between_hash_slots_while_it_runs() -> anyhow::Result<()> {
     const KEYS: u64 = 2000;
-    // At later levels a backup is one cut: see `atomic.rs`.
+    // At higher data levels, a backup is a consistent cut: see `atomic.rs`.
     let flags = ["--nodes", "3", "--partitions", "64", "--data-level", "4"];
     let (mut ring, mut other) = (Ring::start(&flags)?, Ring::start(&flags)?);
     let folder = tempfile::tempdir()?;
@@ -366,7 +369,7 @@ fn what_is_moved_to_another_hash_slot_during_a_backup_is_in_it() -> anyhow::Resu
         {
             say(&mut from, line)?;
         }
-        // Nodes come by what they keep, and would have deleted it.
+        // Wait for the nodes' cleanup, which must not delete the moved data that they retain for the backup.
         std::thread::sleep(Duration::from_secs(18));
         signal(pid, Signal::SIGCONT)?;
         ensure!(backup.program.wait()?.success(), "the backup has failed");
@@ -381,11 +384,11 @@ fn what_is_moved_to_another_hash_slot_during_a_backup_is_in_it() -> anyhow::Resu
     Follower::start(&other, &url)?.wait_for(&url, "one")?;
     check_moved(&mut to, &before)?;
 
-    // The next one has nothing where it was, though nodes may still keep it.
+    // The next backup must not contain the data at its old location, even if the nodes still retain it.
     ensure!(guest(&ring, &["backup", "--to", &url, "--name", "two"])?.status.success());
     let done = guest_with(&other, &["restore", "--from", &format!("{url}/two")], &ANEW)?;
     ensure!(done.status.success() && everything(&mut from)? == everything(&mut to)?, "{done:?}");
-    // Pages of collections count, too.
+    // The count includes the pages of collections.
     let until = Instant::now() + Duration::from_secs(90);
     while stored_keys(&ring)? > stored_keys(&other)? + 20 {
         ensure!(Instant::now() < until, "{} keys instead of {}", stored_keys(&ring)?, stored_keys(&other)?);
@@ -399,7 +402,7 @@ fn what_is_moved_to_another_hash_slot_during_a_backup_is_in_it() -> anyhow::Resu
     other.stop()
 }
 
-/// Makes one backup after the other until the region is gone, and has another cluster write beside them.
+/// Takes backups until the region is lost, and simulates another cluster that writes backups to the same directory.
 fn back_up(ring: &Ring, folder: &Path, is_followed: &AtomicBool, is_gone: &AtomicBool) -> anyhow::Result<()> {
     let url = format!("file://{}", folder.display());
     for number in 1.. {
@@ -424,7 +427,7 @@ fn back_up(ring: &Ring, folder: &Path, is_followed: &AtomicBool, is_gone: &Atomi
             continue;
         }
         if !folder.join("foreign").exists() {
-            // It stays as it is, and seems to be the newest.
+            // The foreign backup keeps its old data, but always appears to be the newest.
             let (from, to) = (folder.join(&name), folder.join("foreign"));
             ensure!(Command::new("cp").arg("-r").args([&from, &to]).status()?.success());
         }
@@ -442,7 +445,7 @@ fn back_up(ring: &Ring, folder: &Path, is_followed: &AtomicBool, is_gone: &Atomi
     Ok(())
 }
 
-/// When the newest complete backup of the first ring began.
+/// Returns the start time of the primary's newest complete backup.
 fn newest_backup(folder: &Path) -> anyhow::Result<String> {
     let mut newest = String::new();
     for backup in std::fs::read_dir(folder)?.flatten().filter(|backup| backup.file_name() != "foreign") {
@@ -453,15 +456,15 @@ fn newest_backup(folder: &Path) -> anyhow::Result<String> {
     Ok(newest)
 }
 
-/// Milliseconds since 1970 of a time in a report.
+/// Converts a time in a report to milliseconds since 1970.
 fn ms_of(time: &serde_json::Value) -> anyhow::Result<u64> {
     let output = Command::new("date").args(["+%s", "-d", time.as_str().context("no time")?]).output()?;
     Ok(String::from_utf8(output.stdout)?.trim().parse::<u64>()? * 1000)
 }
 
-/// A region is lost in the middle of everything, and the other one keeps its promise. `FOLLOW_ROUNDS`: how often.
+/// The primary's region is lost at a random moment under load. `FOLLOW_ROUNDS` sets the number of rounds.
 #[test]
-fn whoever_takes_over_has_all_that_was_answered_before_the_time_that_it_had_told() -> anyhow::Result<()> {
+fn promoted_standby_has_all_writes_acknowledged_before_its_recovery_point() -> anyhow::Result<()> {
     (1..=rounds()?).try_for_each(lose_a_region)
 }
 
@@ -478,7 +481,7 @@ fn lose_a_region(round: u32) -> anyhow::Result<()> {
         let backups = scope.spawn(|| back_up(&ring, folder.path(), &is_followed, &is_gone));
         let told = follower.wait("the first backup", |said| said["upTo"].is_string());
         is_followed.store(true, SeqCst);
-        // Each round has a backup of another cluster.
+        // Make sure that each round has a backup of another cluster.
         while !folder.path().join("foreign").exists() && !backups.is_finished() {
             std::thread::sleep(PAUSE);
         }

@@ -1,5 +1,5 @@
-//! `annulus-node copy`: from a running redis-server, which changes all the time, into a ring of real processes. While clients write and
-//! programs are killed, everything comes over.
+//! `annulus-node copy` migrates a constantly changing redis-server into a ring of real processes. All data must arrive, although
+//! clients write and processes are killed.
 
 mod world;
 
@@ -22,7 +22,7 @@ fn connect(ring: &Ring) -> anyhow::Result<Connection> {
     Ok(redis::Client::open(format!("redis://{}/", ring.address(0)))?.get_connection()?)
 }
 
-/// A ranking that changes all the time, and is large enough to be written in several steps.
+/// Creates a sorted set that the clients change constantly, and that is large enough to be copied in several steps.
 fn fill_ranking(source: &mut Connection) -> anyhow::Result<()> {
     let mut commands = pipe();
     for member in 0..50_000 {
@@ -32,7 +32,7 @@ fn fill_ranking(source: &mut Connection) -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_copy_that_is_killed_goes_on_and_loses_nothing() -> anyhow::Result<()> {
+fn killed_copy_resumes_and_loses_nothing() -> anyhow::Result<()> {
     let (source, mut ring) = (RedisServer::start(&[])?, ring()?);
     let mut old = source.connect()?;
     fill(&mut old, KEYS)?;
@@ -45,7 +45,7 @@ fn a_copy_that_is_killed_goes_on_and_loses_nothing() -> anyhow::Result<()> {
         std::thread::sleep(Duration::from_millis(20));
     }
     copying.kill()?;
-    // What is deleted meanwhile is deleted in the cluster, too.
+    // Keys deleted while the copy is down must be deleted in the cluster too.
     let mut deleted = cmd("DEL");
     deleted
         .arg((0..KEYS).step_by(10).map(|number| format!("value:{number}")).collect::<Vec<_>>())
@@ -61,7 +61,7 @@ fn a_copy_that_is_killed_goes_on_and_loses_nothing() -> anyhow::Result<()> {
     println!("{keys} keys; applications wait for {pause:?}");
     ensure!(keys > KEYS as usize / 2);
 
-    // Started once more, it finds that all was done, and leaves what clients write now.
+    // When run again, the copy detects that it has finished, and does not overwrite new client writes.
     cmd("SET").arg(&["value:1", "newer"]).exec(&mut connect(&ring)?)?;
     ensure!(Copying::start(&source.url(), &ring, &[])?.wait()?.success());
     ensure!(cmd("GET").arg("value:1").query::<String>(&mut connect(&ring)?)? == "newer");
@@ -69,7 +69,7 @@ fn a_copy_that_is_killed_goes_on_and_loses_nothing() -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_source_that_starts_anew_or_deletes_everything_is_followed_on() -> anyhow::Result<()> {
+fn copy_continues_after_source_restart_and_flushall() -> anyhow::Result<()> {
     let (mut source, mut ring) = (RedisServer::start(&["--appendonly", "yes"])?, ring()?);
     fill(&mut source.connect()?, KEYS)?;
     let clients = Clients::start(source.url(), KEYS, CHANGES);
@@ -87,9 +87,9 @@ fn a_source_that_starts_anew_or_deletes_everything_is_followed_on() -> anyhow::R
     ring.stop()
 }
 
-/// As managed services are: they have no replicas but their own.
+/// Models a managed service, which allows no external replicas.
 #[test]
-fn notifications_tell_where_there_is_no_stream() -> anyhow::Result<()> {
+fn copy_uses_keyspace_notifications_without_psync() -> anyhow::Result<()> {
     let (source, mut ring) = (RedisServer::start(&["--rename-command", "PSYNC", ""])?, ring()?);
     let mut old = source.connect()?;
     fill(&mut old, KEYS)?;
@@ -108,9 +108,10 @@ fn notifications_tell_where_there_is_no_stream() -> anyhow::Result<()> {
     ring.stop()
 }
 
-/// As one without persistence does that starts anew: the cluster has the only copy then, of whichever database.
+/// Models the restart of a source without persistence. The cluster then has the only copy, which must be protected in any
+/// database.
 #[test]
-fn a_source_that_has_lost_its_data_takes_none_from_the_cluster() -> anyhow::Result<()> {
+fn data_loss_at_the_source_deletes_nothing_in_the_cluster() -> anyhow::Result<()> {
     let (source, mut ring) = (RedisServer::start(&[])?, ring()?);
     let (mut old, mut new) = (source.connect()?, connect(&ring)?);
     for connection in [&mut old, &mut new] {
@@ -131,13 +132,13 @@ fn a_source_that_has_lost_its_data_takes_none_from_the_cluster() -> anyhow::Resu
     ring.stop()
 }
 
-/// It passes on what its primary sends, so that applications wait no longer than with the primary itself.
+/// A replica forwards its primary's stream, so the cutover takes no longer than with the primary itself.
 #[test]
-fn a_replica_tells_of_each_change_as_its_primary_does() -> anyhow::Result<()> {
+fn copy_follows_the_replication_stream_of_a_replica() -> anyhow::Result<()> {
     let (source, mut ring) = (RedisServer::start(&[])?, ring()?);
     let replica = RedisServer::start(&["--replicaof", "127.0.0.1", &source.port.to_string()])?;
     let (mut old, mut copied) = (source.connect()?, replica.connect()?);
-    // Nothing in the stream names the database of what comes next.
+    // Select the database before the copy connects, so that the stream has no `SELECT` for the later writes.
     cmd("SELECT").arg(3).exec(&mut old)?;
     fill(&mut old, KEYS)?;
     let mut copying = Copying::start(&replica.url(), &ring, &[])?;
@@ -150,7 +151,7 @@ fn a_replica_tells_of_each_change_as_its_primary_does() -> anyhow::Result<()> {
     ring.stop()
 }
 
-/// Its nodes tell only of what they hold themselves.
+/// Each source node reports only the data that it stores itself.
 #[test]
 fn all_databases_of_another_ring_are_copied() -> anyhow::Result<()> {
     let (mut source, mut ring) = (Ring::start(&["--nodes", "5", "--partitions", "16"])?, ring()?);
@@ -169,7 +170,7 @@ fn all_databases_of_another_ring_are_copied() -> anyhow::Result<()> {
     ring.stop()
 }
 
-/// As users of Redis 7 are who were given no channel. It answers to neither a replica nor a listener.
+/// In Redis 7, users have no channels unless granted. Such a user can neither replicate nor subscribe.
 #[test]
 fn a_user_without_channels_copies_all_databases() -> anyhow::Result<()> {
     let (source, mut ring) = (RedisServer::start(&[])?, ring()?);
@@ -221,7 +222,7 @@ fn all_primaries_of_a_cluster_are_copied() -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_cluster_with_other_keys_is_left_alone_unless_they_may_go() -> anyhow::Result<()> {
+fn copy_into_a_nonempty_cluster_requires_the_anew_flag() -> anyhow::Result<()> {
     let (source, mut ring) = (RedisServer::start(&[])?, ring()?);
     let (mut old, mut new) = (source.connect()?, connect(&ring)?);
     fill(&mut old, 100)?;
@@ -233,7 +234,7 @@ fn a_cluster_with_other_keys_is_left_alone_unless_they_may_go() -> anyhow::Resul
     ring.stop()
 }
 
-/// For figures: `KEYS=1000000 cargo test --workspace --test processes from_redis::many -- --ignored --nocapture`
+/// To measure, run `KEYS=1000000 cargo test --workspace --test processes from_redis::many -- --ignored --nocapture`.
 #[test]
 #[ignore = "takes many minutes, and prints figures for people"]
 fn many_keys_come_over_while_the_source_is_busy() -> anyhow::Result<()> {

@@ -1,4 +1,4 @@
-//! Rings whose disks are all full: scaling out, deleting, flushing and expiry each free the disks and bring writes back.
+//! Rings whose disks are all full: scaling out, deleting, flushing and expiry each free space, so that writes resume.
 
 use annulus_tests::capacity::{Filler, Metrics, disk_use, eventually};
 use annulus_tests::ring::{Ring, free_ports, supervise};
@@ -11,7 +11,7 @@ const DISK_BYTES: u64 = 256 << 20;
 /// The smallest node, with a reserve to match its disk.
 const ENVIRONMENT: [(&str, &str); 2] =
     [("ANNULUS_MEMORY_BYTES", "268435456"), ("ANNULUS_DISK_RESERVE_BYTES", "33554432")];
-/// Tables of a node without data take less than this.
+/// The tables of a node without data are smaller than this.
 const EMPTY_BYTES: u64 = 12 << 20;
 const TIMEOUT: Duration = Duration::from_secs(240);
 
@@ -51,7 +51,7 @@ impl SmallRing {
         Ok(Self { filler: Filler::connect(&ring.address(0))?, disks, ring })
     }
 
-    /// A ring whose disks are full, and the bytes that it has accepted.
+    /// Returns a ring whose disks are full, and the number of bytes that it has accepted.
     fn full() -> anyhow::Result<(Self, u64)> {
         let mut ring = Self::start()?;
         ensure!(ring.filler.fill(TIMEOUT)?, "the disks did not fill up");
@@ -60,7 +60,7 @@ impl SmallRing {
         Ok((ring, bytes))
     }
 
-    /// Waits until the tables of each node take no more than `bytes_max` of that node's metrics.
+    /// Waits until each node's tables fit within the limit that `bytes_max` computes from its metrics.
     fn until_freed(&self, bytes_max: impl Fn(&Metrics) -> anyhow::Result<u64>) -> anyhow::Result<()> {
         for (node, disk) in (0..).zip(&self.disks) {
             eventually(TIMEOUT, || {
@@ -121,7 +121,7 @@ fn flushall_frees_the_disks_and_writes_resume() -> anyhow::Result<()> {
 #[test]
 fn expiry_frees_the_disks_and_writes_resume() -> anyhow::Result<()> {
     let mut ring = SmallRing::start()?;
-    // All keys expire at one time. A machine that has not filled the disks by then gets twice as long.
+    // All keys expire at the same time. If the disks are not full by then, retry with twice the TTL.
     let mut lifetime = Duration::from_secs(25);
     loop {
         let expires_at = SystemTime::UNIX_EPOCH.elapsed()? + lifetime;

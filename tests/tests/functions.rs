@@ -1,4 +1,4 @@
-//! Functions, loaded and called at every node of a ring.
+//! Redis functions, loaded and called on every node of a ring.
 
 use annulus_tests::ring::Ring;
 use anyhow::ensure;
@@ -8,7 +8,7 @@ use std::time::Duration;
 
 const NODES: u16 = 5;
 const VERSIONS: u64 = 60;
-/// How often a command is sent that too few nodes have answered in time, as on a busy machine.
+/// Maximum number of attempts for a command that fails because too few nodes respond in time, as on a busy machine.
 const ATTEMPTS_MAX: usize = 20;
 
 fn connect(ring: &Ring, node: u16) -> anyhow::Result<Connection> {
@@ -17,7 +17,7 @@ fn connect(ring: &Ring, node: u16) -> anyhow::Result<Connection> {
     Ok(connection)
 }
 
-/// What a node answers to a command that does the same when it is carried out twice.
+/// Executes an idempotent command, and retries it after `CLUSTERDOWN`.
 fn answer<T: FromRedisValue>(command: &Cmd, connection: &mut Connection) -> anyhow::Result<T> {
     for _ in 1..ATTEMPTS_MAX {
         match command.query(connection) {
@@ -28,9 +28,9 @@ fn answer<T: FromRedisValue>(command: &Cmd, connection: &mut Connection) -> anyh
     Ok(command.query(connection)?)
 }
 
-/// While a library is replaced again and again, each time at another node, the others call it.
+/// A library is replaced repeatedly, each time through a different node, while all nodes call it.
 #[test]
-fn once_a_library_is_replaced_no_node_runs_the_old_code() -> anyhow::Result<()> {
+fn no_node_runs_old_code_after_a_library_is_replaced() -> anyhow::Result<()> {
     let mut ring = Ring::start(&["--nodes", &NODES.to_string()])?;
     let replaced = AtomicU64::new(0);
     let load = |version: u64| -> anyhow::Result<()> {
@@ -47,12 +47,12 @@ fn once_a_library_is_replaced_no_node_runs_the_old_code() -> anyhow::Result<()> 
     let call = |node: u16| -> anyhow::Result<()> {
         let (mut connection, mut newest) = (connect(&ring, node)?, 0);
         for calls in 0.. {
-            // Once more after the last was there.
+            // Stop after one call that follows the last replacement.
             if newest == VERSIONS {
                 break;
             }
             newest = replaced.load(SeqCst);
-            // Keys of many hash slots, so that every node carries some out.
+            // Use many hash slots, so that every node executes some calls.
             let key = format!("calls:{node}:{}", calls % 50);
             let ran: u64 = answer(cmd("FCALL").arg("version").arg(1).arg(key), &mut connection)?;
             ensure!(ran >= newest, "node {node} ran version {ran} after version {newest} was there");
@@ -62,7 +62,7 @@ fn once_a_library_is_replaced_no_node_runs_the_old_code() -> anyhow::Result<()> 
     std::thread::scope(|scope| {
         let callers: Vec<_> = (0..NODES).map(|node| scope.spawn(move || call(node))).collect();
         let loaded = (2..=VERSIONS).try_for_each(load);
-        // Callers end by themselves only then.
+        // The callers stop only at the last version, even if loading failed.
         replaced.store(VERSIONS, SeqCst);
         loaded?;
         callers.into_iter().try_for_each(|caller| caller.join().expect("a caller panicked"))

@@ -1,5 +1,5 @@
-//! A node that stops for a moment, and then carries out what it was asked for before. Other nodes have done it by then, and have answered
-//! later writes, which stay.
+//! A node pauses briefly, and then executes requests that it received earlier. Other nodes have meanwhile executed them and
+//! acknowledged later writes, which must not be overwritten.
 
 use annulus_tests::ring::{Ring, signal};
 use anyhow::{Context, ensure};
@@ -9,7 +9,7 @@ use redis::{Connection, Value, cmd, pipe};
 use std::time::{Duration, Instant};
 
 const NODES: u16 = 4;
-/// The one that stops.
+/// The node that is paused.
 const LATE: u16 = 0;
 const TIMEOUT: Duration = Duration::from_secs(20);
 const LIMIT: Duration = Duration::from_secs(60);
@@ -20,7 +20,7 @@ fn connect(ring: &Ring, node: u16) -> anyhow::Result<Connection> {
     Ok(connection)
 }
 
-/// The nodes that hold a key, in their order.
+/// Returns the replicas of a key, in the order of the preference list.
 fn holders(ring: &Ring, ranges: &[Value], key: &str) -> anyhow::Result<Vec<u16>> {
     let slot = i64::from(slot(key.as_bytes()));
     let range = ranges.iter().find_map(|range| match range {
@@ -38,7 +38,7 @@ fn holders(ring: &Ring, ranges: &[Value], key: &str) -> anyhow::Result<Vec<u16>>
     Ok(ports.context("a node has no port")?.into_iter().map(|port| port - ring.resp_port).collect())
 }
 
-/// A key of which the node that stops is the first holder, and all its holders.
+/// Finds a key whose first replica is the paused node and whose replicas satisfy `fits`. Returns the key and its replicas.
 fn key(ring: &Ring, name: &str, fits: impl Fn(&[u16]) -> bool) -> anyhow::Result<(String, Vec<u16>)> {
     let ranges: Vec<Value> = cmd("CLUSTER").arg("SLOTS").query(&mut connect(ring, LATE)?)?;
     for number in 0..10_000 {
@@ -51,7 +51,7 @@ fn key(ring: &Ring, name: &str, fits: impl Fn(&[u16]) -> bool) -> anyhow::Result
     anyhow::bail!("no key is held so")
 }
 
-/// Whether a node reaches all others again, and none holds writes for another.
+/// Whether the paused node reaches all others again, and no node has pending hints.
 fn is_whole(ring: &Ring) -> anyhow::Result<bool> {
     let status = ring.status()?;
     let nodes = status["nodes"].as_array().cloned().unwrap_or_default();
@@ -61,7 +61,7 @@ fn is_whole(ring: &Ring) -> anyhow::Result<bool> {
 }
 
 #[test]
-fn what_a_node_is_late_with_undoes_no_later_write() -> anyhow::Result<()> {
+fn delayed_write_does_not_overwrite_a_later_one() -> anyhow::Result<()> {
     let mut ring = Ring::start(&["--nodes", &NODES.to_string()])?;
     let (set, holders) = key(&ring, "set", |_| true)?;
     let outside = (0..NODES).find(|node| !holders.contains(node)).context("all nodes hold the key")?;
@@ -72,7 +72,7 @@ fn what_a_node_is_late_with_undoes_no_later_write() -> anyhow::Result<()> {
     cmd("INCR").arg(&counted).exec(&mut other)?;
     let late = ring.pid_of(usize::from(LATE))?;
     signal(late, SIGSTOP)?;
-    // Both are sent to the node that has stopped, and then to another.
+    // Both clients' writes are forwarded to the paused node, and then retried on another.
     std::thread::scope(|threads| {
         let first = threads.spawn(|| cmd("SET").arg(&counted).arg(100).exec(&mut other));
         pipe().set(&set, "first").del(&deleted).exec(&mut client)?;
@@ -96,9 +96,9 @@ fn what_a_node_is_late_with_undoes_no_later_write() -> anyhow::Result<()> {
     ring.stop()
 }
 
-/// It reads its keys alone, and others write them while it stands still.
+/// The node serves reads under a read lease, and other nodes write the key while it is paused.
 #[test]
-fn what_others_write_meanwhile_is_read_at_once() -> anyhow::Result<()> {
+fn resumed_node_immediately_reads_writes_made_during_its_pause() -> anyhow::Result<()> {
     let mut ring = Ring::start(&["--nodes", "3"])?;
     let (key, _) = key(&ring, "alone", |_| true)?;
     let (mut client, mut other) = (connect(&ring, LATE)?, connect(&ring, LATE + 1)?);

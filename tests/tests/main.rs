@@ -1,4 +1,5 @@
-//! Rings of real processes, what was released, and what is written down. One program, so that they are linked once and run side by side.
+//! Tests of rings of real processes, of compatibility with releases, and of the documentation. They form one binary, so that they
+//! are linked once and run in parallel.
 
 mod architecture;
 mod atomic;

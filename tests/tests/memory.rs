@@ -10,22 +10,22 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
 const MEBIBYTE: u64 = 1 << 20;
-/// Memory that a container may have for a small node.
+/// The container memory limit of a small node.
 const SMALL_BYTES: u64 = 300 * MEBIBYTE;
-/// What the kernel may charge to it besides: buffers of sockets, and pages of files that are yet to be written.
+/// Memory that the kernel may also charge to the container: socket buffers and dirty file pages.
 const OF_KERNEL_BYTES: u64 = 30 * MEBIBYTE;
-/// For how long reads may go on to fail once the other nodes are back. It takes a few seconds, and minutes if each of those that fail costs
-/// more than a moment.
+/// How long reads may keep failing after the other nodes resume. Recovery takes a few seconds, but would take minutes if each
+/// failing read were slow.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// The nodes of a ring, of which the first is looked at.
+/// The nodes of a ring. The tests measure the first.
 struct Nodes {
     ring: Ring,
     pids: Vec<i32>,
 }
 
 impl Nodes {
-    /// `memory_bytes`: what each node may take.
+    /// Starts a ring in which each node may use `memory_bytes`.
     fn start(memory_bytes: u64) -> anyhow::Result<Self> {
         let memory_bytes = memory_bytes.to_string();
         let ring =
@@ -39,13 +39,13 @@ impl Nodes {
         self.pids[1..].iter().try_for_each(|pid| signal(*pid, with))
     }
 
-    /// Resident memory now, in bytes.
+    /// Returns the first node's current resident memory, in bytes.
     fn resident(&self) -> anyhow::Result<u64> {
         memory_of(self.pids[0], "VmRSS:")
     }
 }
 
-/// What the kernel says of a process's memory, in bytes.
+/// Returns a memory field from a process's `/proc` status, in bytes.
 fn memory_of(pid: i32, field: &str) -> anyhow::Result<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).context("a node has ended")?;
     let line = status.lines().find_map(|line| line.strip_prefix(field)).context("no such field")?;
@@ -53,9 +53,9 @@ fn memory_of(pid: i32, field: &str) -> anyhow::Result<u64> {
     Ok(kibibytes << 10)
 }
 
-/// Writes as many objects as a small node has no room for, some at a time over each connection.
+/// Writes more data than a small node can keep in memory, in short pipelines over many connections.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_fits_into_its_memory() -> anyhow::Result<()> {
+async fn node_stays_within_its_memory_limit() -> anyhow::Result<()> {
     const WRITES: usize = 18_000;
     const CONNECTIONS: usize = 32;
     const AT_ONCE: usize = 8;
@@ -86,7 +86,7 @@ async fn a_node_fits_into_its_memory() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The leader of a hash slot remembers the keys of its last transaction.
+/// A hash slot's leader remembers the keys of its last transaction, which must not keep the whole request in memory.
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_of_transactions_are_not_retained() -> anyhow::Result<()> {
     const REQUESTS: u64 = 450;
@@ -103,7 +103,7 @@ async fn requests_of_transactions_are_not_retained() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Sends a command and reads what the reply must be, as far as it is that.
+/// Sends a command, and fails as soon as the response deviates from `reply`.
 async fn expect(connection: &mut TcpStream, command: &[u8], reply: &[u8]) -> anyhow::Result<()> {
     connection.write_all(command).await?;
     let mut read = Vec::with_capacity(reply.len());
@@ -116,7 +116,7 @@ async fn expect(connection: &mut TcpStream, command: &[u8], reply: &[u8]) -> any
     Ok(())
 }
 
-/// A key of which the first node has no replica.
+/// Returns a key of which the first node has no replica.
 fn key_held_elsewhere(ring: &Ring) -> anyhow::Result<String> {
     let mut connection = redis::Client::open(format!("redis://{}", ring.address(0)))?.get_connection()?;
     for key in (0..1000).map(|number| format!("large{number}")) {
@@ -156,7 +156,7 @@ async fn a_slow_reader_of_large_remote_values_stays_within_the_bound() -> anyhow
     Ok(())
 }
 
-/// Clients that each ask for a mebibyte two thousand times and read nothing.
+/// Opens connections that each request a 1 MiB value 2,000 times, and never read.
 async fn hoarders(address: &str) -> anyhow::Result<Vec<TcpStream>> {
     let asked = b"GET large\r\n".repeat(2_000);
     let mut hoarders = Vec::new();
@@ -182,7 +182,7 @@ async fn many_connections_and_clients_that_never_read_stay_within_the_bound() ->
     let nodes = Nodes::start(4 << 30)?;
     let address = nodes.ring.address(0);
     let before = nodes.resident()?;
-    // 9,000 connections (this process and the node have 20,000 descriptors each at most), each with half a command.
+    // Open 9,000 connections, each with a partial command. This process and the node are limited to 20,000 descriptors each.
     let mut idle = Vec::new();
     for number in 0..9_000u32 {
         let mut connection = TcpStream::connect(&address).await?;
@@ -204,7 +204,7 @@ async fn many_connections_and_clients_that_never_read_stay_within_the_bound() ->
     let with_hoarders = highest_resident(&nodes, Duration::from_secs(10)).await?;
     println!("{} MiB with 200 clients that never read", with_hoarders / MEBIBYTE);
     ensure!(with_hoarders < with_idle + 900 * MEBIBYTE, "{} MiB", with_hoarders / MEBIBYTE);
-    // Whoever does read is served meanwhile.
+    // A client that does read is still served.
     let began = Instant::now();
     let mut reply = b"$1048576\r\n".to_vec();
     reply.extend_from_slice(&value);
@@ -215,7 +215,8 @@ async fn many_connections_and_clients_that_never_read_stay_within_the_bound() ->
     println!("20 reads of a mebibyte meanwhile in {:?}", began.elapsed());
     drop(holding);
 
-    // While the other nodes stand still, hundreds of thousands of reads fail. They do not keep the node from its peers then.
+    // While the other nodes are paused, hundreds of thousands of reads fail. They must not prevent the node from reconnecting to
+    // its peers afterwards.
     nodes.signal_others(Signal::SIGSTOP)?;
     let failing = hoarders(&address).await?;
     tokio::time::sleep(Duration::from_secs(3)).await;

@@ -1,4 +1,4 @@
-//! What clients at different nodes tell each other, and how they are counted.
+//! Pub/sub and invalidation messages between clients of different nodes, and subscriber counts.
 
 use annulus_tests::ring::Ring;
 use anyhow::ensure;
@@ -16,7 +16,7 @@ fn connect(ring: &Ring, node: u16) -> anyhow::Result<Connection> {
     Ok(connection)
 }
 
-/// How many listen to `news`, as each node tells a client.
+/// Returns the number of subscribers to `news` that each connection's node reports.
 fn counts(connections: &mut [Connection]) -> anyhow::Result<Vec<u64>> {
     let count = |connection: &mut Connection| -> anyhow::Result<u64> {
         let (_, count): (String, u64) = cmd("PUBSUB").arg("NUMSUB").arg("news").query(connection)?;
@@ -25,9 +25,9 @@ fn counts(connections: &mut [Connection]) -> anyhow::Result<Vec<u64>> {
     connections.iter_mut().map(count).collect()
 }
 
-/// A client that has asked for all nodes asks each, and adds up.
+/// A client that has fetched the cluster's topology queries every node, and sums the counts.
 #[test]
-fn subscribers_are_counted_once_whether_one_node_is_asked_or_all() -> anyhow::Result<()> {
+fn subscribers_are_counted_once_whether_one_node_or_all_are_queried() -> anyhow::Result<()> {
     let ring = Ring::start(&["--nodes", &NODES.to_string()])?;
     let mut listeners = [connect(&ring, 0)?, connect(&ring, 2)?];
     let _subscriptions = listeners
@@ -45,7 +45,7 @@ fn subscribers_are_counted_once_whether_one_node_is_asked_or_all() -> anyhow::Re
     Ok(())
 }
 
-/// Reads until a line comes.
+/// Reads lines up to and including the expected one.
 fn until(connection: &mut BufReader<TcpStream>, expected: &str) -> anyhow::Result<Vec<String>> {
     let mut lines = Vec::new();
     while lines.last().is_none_or(|last| last != expected) {
@@ -57,14 +57,14 @@ fn until(connection: &mut BufReader<TcpStream>, expected: &str) -> anyhow::Resul
 }
 
 #[test]
-fn clients_that_keep_copies_of_any_key_hear_of_what_changes_at_other_nodes() -> anyhow::Result<()> {
+fn tracking_bcast_clients_get_invalidations_from_other_nodes() -> anyhow::Result<()> {
     let ring = Ring::start(&["--nodes", &NODES.to_string()])?;
     let mut keeper = BufReader::new(TcpStream::connect(ring.address(0))?);
     keeper.get_ref().set_read_timeout(Some(TIMEOUT))?;
     keeper.get_mut().write_all(b"HELLO 3\r\nCLIENT TRACKING ON BCAST PREFIX kept:\r\nPING\r\n")?;
     until(&mut keeper, "+PONG")?;
     let mut writer = connect(&ring, 1)?;
-    // Whether a transaction writes it or not.
+    // Cover both plain writes and transactions.
     for (command, key) in [("SET", "kept:a"), ("LPUSH", "kept:b"), ("DEL", "kept:a")] {
         let mut written = cmd(command);
         written.arg(key);

@@ -1,5 +1,5 @@
-//! The pages under `docs/reference` agree with the programs, and every link of the documentation leads somewhere.
-//! `make reference` writes the pages.
+//! Checks that the pages in `docs/reference` match the binaries, and that no documentation link is broken. `make reference`
+//! regenerates the pages.
 
 use annulus_operator::crd;
 use annulus_operator::metrics::{ClusterLabels, Metrics};
@@ -25,7 +25,7 @@ const REASONS: &str = include_str!("../../planner/src/reason.rs");
 const ERRORS: &str = include_str!("../../operator/src/apply.rs");
 const CONDITIONS: &str = include_str!("../../operator/src/status/conditions.rs");
 
-/// Compares a page with what it should be, or writes it.
+/// Compares a page with its expected text. With `WRITE_REFERENCE` set, writes the page instead.
 fn check(page: &str, meant: &str) -> anyhow::Result<()> {
     let path = Path::new("../docs/reference").join(page);
     if std::env::var_os("WRITE_REFERENCE").is_some() {
@@ -38,7 +38,7 @@ fn check(page: &str, meant: &str) -> anyhow::Result<()> {
 }
 
 #[test]
-fn flags_are_those_of_the_programs() -> anyhow::Result<()> {
+fn command_line_reference_matches_the_binaries() -> anyhow::Result<()> {
     let mut page = String::from(
         "# Command line\n\nWhat `--help` says of every command. A flag is shown with its default, and with the environment variable \
          that can stand for it.\n\n| command or flag | meaning |\n|---|---|\n",
@@ -49,7 +49,8 @@ fn flags_are_those_of_the_programs() -> anyhow::Result<()> {
     check("command-line.md", &page)
 }
 
-/// Adds a row for a command, one for each of its flags that was not `told` of another command, and those of the commands below it.
+/// Adds rows for a command, its flags and its subcommands. `told` contains the flags already listed for other commands, which get
+/// no new row.
 fn describe(
     page: &mut String,
     program: &str,
@@ -82,7 +83,7 @@ fn describe(
         }
     }
     flags.retain(|(flag, _)| !flag.contains("--help") && !flag.contains("--version"));
-    // Flags of a program itself are those of all its commands.
+    // A binary's global flags apply to all its subcommands.
     let (known, new): (Vec<_>, Vec<_>) = flags.into_iter().partition(|flag| told.contains_key(flag));
     let again = known.iter().filter(|flag| !told[flag] && flag.0.starts_with("--"));
     let again: Vec<String> = again.map(|(flag, _)| format!("`{}`", named(flag))).collect();
@@ -102,12 +103,12 @@ fn describe(
         .try_for_each(|name| describe(page, program, format!("{command} {name}").trim(), told))
 }
 
-/// A flag without its value.
+/// Returns a flag without its value placeholder.
 fn named(flag: &str) -> &str {
     flag.split_once(" <").map_or(flag, |(name, _)| name)
 }
 
-/// Takes what is told as `[NAME: VALUE]` out of the meaning of a flag.
+/// Removes `[NAME: VALUE]` from a flag's description, and returns the value.
 fn take(meaning: &mut String, name: &str) -> Option<String> {
     let (before, rest) = meaning.split_once(&format!("[{name}: "))?;
     let (value, after) = rest
@@ -119,7 +120,7 @@ fn take(meaning: &mut String, name: &str) -> Option<String> {
 }
 
 #[test]
-fn limits_are_those_in_force() -> anyhow::Result<()> {
+fn limits_reference_matches_the_defaults() -> anyhow::Result<()> {
     let mut page = String::from(
         "# Limits\n\nEvery queue, buffer and request of a node has a limit. Caches, queues and what clients hold follow from \
          the memory that the node has: on Kubernetes, `spec.resources.limits.memory`. The others have these defaults there. \
@@ -145,7 +146,7 @@ fn limits_are_those_in_force() -> anyhow::Result<()> {
     check("limits.md", &page)
 }
 
-/// A default as a person would write it; `None`: it is a group of settings.
+/// Formats a default value for readers. Returns `None` for a group of settings.
 fn shown(expression: &str, name: &str) -> Option<String> {
     if let Some(duration) = expression.strip_prefix("Duration::from_") {
         let (unit, number) = duration.trim_end_matches(')').split_once('(')?;
@@ -168,7 +169,7 @@ fn shown(expression: &str, name: &str) -> Option<String> {
 }
 
 #[test]
-fn fields_are_those_of_the_resources() -> anyhow::Result<()> {
+fn field_reference_matches_the_crds() -> anyhow::Result<()> {
     check_resource("resource.md", &crd::definition())?;
     check_resource("user.md", &crd::user_definition())
 }
@@ -197,11 +198,11 @@ fn check_resource(page_name: &str, definition: &Value) -> anyhow::Result<()> {
     check(page_name, &page)
 }
 
-/// Adds a row for each field. An object with the same fields as one that was `told` before leads there.
+/// Adds a row for each field. An object with the same fields as one in `told` refers to that one instead.
 fn fields(page: &mut String, path: &str, schema: &Value, told: &mut BTreeMap<String, String>) {
     for (name, field) in schema["properties"].as_object().into_iter().flatten() {
         let path = format!("{path}.{name}");
-        // Fields of Kubernetes' own types have no description here, but in its own reference.
+        // Fields of Kubernetes' own types have no description here. The Kubernetes reference covers them.
         let Some(meaning) = field["description"].as_str().map(|text| text.replace('\n', " ")) else { continue };
         if meaning.starts_with("Deprecated") {
             continue;
@@ -241,7 +242,7 @@ fn collect_rules(schema: &Value, rules: &mut BTreeSet<String>) {
     schema["properties"].as_object().into_iter().flatten().for_each(|(_, field)| collect_rules(field, rules));
 }
 
-/// A node without a ring, which has metrics all the same.
+/// A node without a ring, which still serves metrics.
 struct Node {
     process: Child,
     resp: String,
@@ -254,7 +255,7 @@ impl Node {
 
     fn start() -> anyhow::Result<Self> {
         let dir = tempfile::tempdir()?;
-        // With credentials, which have metrics too.
+        // Use TLS credentials, because they add metrics.
         let (authority, now) = (Authority::create(Self::CLUSTER, UnixTime::now())?, UnixTime::now());
         let subject = Subject { role: Role::Node, dns_names: Vec::new(), addresses: Vec::new() };
         let bundle = Bundle::issue(&authority, &RingSigner::create()?, &subject, now, Duration::from_secs(3600))?;
@@ -280,7 +281,7 @@ impl Node {
     }
 
     fn metrics(&self) -> anyhow::Result<String> {
-        // Requests have labels once there was one.
+        // The labels of request metrics appear only after the first request.
         let mut client = TcpStream::connect(&self.resp)?;
         client.write_all(b"PING\r\n")?;
         ensure!(client.read(&mut [0; 64])? > 0, "the node does not answer");
@@ -300,7 +301,7 @@ impl Drop for Node {
 }
 
 #[test]
-fn metrics_are_those_of_a_node_and_its_operator() -> anyhow::Result<()> {
+fn metrics_reference_matches_the_node_and_the_operator() -> anyhow::Result<()> {
     let node = Node::start()?;
     let operator = Metrics::default();
     let cluster = ClusterLabels { namespace: String::from("default"), name: String::from("demo") };
@@ -319,7 +320,7 @@ fn metrics_are_those_of_a_node_and_its_operator() -> anyhow::Result<()> {
     check("metrics.md", &page)
 }
 
-/// The table of a program's metrics.
+/// Formats a binary's metrics as a table.
 fn metrics(text: &str) -> String {
     let mut rows: BTreeMap<String, String> = BTreeMap::new();
     for line in text.lines() {
@@ -364,7 +365,7 @@ fn every_reason_is_explained() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// What the function `code` of a source file returns.
+/// Extracts the strings that the function `code` in a source file returns.
 fn codes(source: &'static str) -> anyhow::Result<Vec<&'static str>> {
     let (_, codes) = source.split_once("pub fn code(").context("there are no codes")?;
     let (codes, _) = codes.split_once("\n    }\n").context("they have no end")?;
@@ -376,7 +377,7 @@ fn quoted(source: &str) -> impl Iterator<Item = &str> {
 }
 
 #[test]
-fn every_link_of_the_documentation_leads_somewhere() -> anyhow::Result<()> {
+fn documentation_has_no_broken_links() -> anyhow::Result<()> {
     let mut pages: Vec<PathBuf> = Vec::new();
     let tests = [
         "../tests",
@@ -415,7 +416,7 @@ fn every_link_of_the_documentation_leads_somewhere() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// What headings are called in links, as GitHub makes it.
+/// Returns the anchors of a page's headings, as GitHub generates them.
 fn anchors(page: &Path) -> anyhow::Result<BTreeSet<String>> {
     let text = std::fs::read_to_string(page)?;
     let headings =

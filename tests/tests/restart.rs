@@ -1,4 +1,4 @@
-//! Nodes that are restarted in good order, one after the other, while clients go on.
+//! A graceful rolling restart of all nodes, while clients keep sending requests.
 
 use annulus_tests::ring::{Ring, signal};
 use anyhow::ensure;
@@ -9,26 +9,26 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 const NODES: u16 = 4;
-/// The first half of them spread over many keys, the others all add to one: nodes that leave and those that stay both coordinate
-/// transactions on it, and overtake each other.
+/// Number of clients per node. Half of them use many keys. The others all increment one key, so that stopping and remaining nodes
+/// compete to lead its transactions.
 const CLIENTS_OF_EACH: u64 = 6;
-/// So many that each node coordinates the transactions of some.
+/// Enough keys that each node leads the transactions of some.
 const KEYS: u32 = 200;
 const ONE_KEY: &str = "{one}:count";
 const PAUSE: Duration = Duration::from_millis(1);
 const TIMEOUT: Duration = Duration::from_secs(20);
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// What a client has met.
+/// The results of one client.
 #[derive(Debug, Default)]
 struct Tally {
     answered: u64,
-    /// Connections that were closed or refused. What was sent into them is the client's to repeat.
+    /// Connections that were closed or refused. Retrying their requests is up to the client.
     closed: u64,
     error_replies: Vec<String>,
-    /// Increments that were answered.
+    /// Acknowledged increments.
     added: i64,
-    /// Those that were not, and may have taken place.
+    /// Unacknowledged increments, which may have been executed.
     unsure: i64,
 }
 
@@ -39,7 +39,7 @@ fn connect(ring: &Ring, node: u16) -> RedisResult<Connection> {
     Ok(connection)
 }
 
-/// One request. Returns by how much it has increased the count.
+/// Sends a random request. Returns the amount that it adds to a counter, and its result.
 fn ask(connection: &mut Connection, random: &mut StdRng) -> (i64, RedisResult<()>) {
     let key = format!("{{{}}}", random.random_range(0..KEYS));
     let count = format!("{key}:count");
@@ -73,7 +73,7 @@ fn work(ring: &Ring, node: u16, client: u64, stop: &AtomicBool) -> Tally {
             (added, Ok(())) => (tally.answered, tally.added) = (tally.answered + 1, tally.added + added),
             (added, Err(error)) => {
                 tally.unsure += added;
-                // On overloaded processors some of those who change one key at the same time get no answer in time.
+                // With overloaded CPUs, some of the clients that contend for one key time out.
                 let is_late = |why: &str| is_of_one_key && error.to_string().contains(why);
                 if is_late("timed out") || is_late("no answer") {
                     println!("node {node} after {:?}: {error}", began.elapsed());
@@ -89,7 +89,7 @@ fn work(ring: &Ring, node: u16, client: u64, stop: &AtomicBool) -> Tally {
     tally
 }
 
-/// Whether each node reaches every other, and none holds writes for another: a rollout waits for that.
+/// Whether all nodes reach each other and have no pending hints. A rolling restart waits for this.
 fn is_whole(ring: &Ring) -> anyhow::Result<bool> {
     let status = ring.status()?;
     let nodes = status["nodes"].as_array().cloned().unwrap_or_default();
@@ -117,7 +117,7 @@ fn restart_all(ring: &Ring) -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_restart_of_all_nodes_in_turn_brings_clients_no_error_reply() -> anyhow::Result<()> {
+fn rolling_restart_causes_no_error_replies() -> anyhow::Result<()> {
     let mut ring = Ring::start(&["--nodes", &NODES.to_string(), "--partitions", "256"])?;
     let stop = AtomicBool::new(false);
     let (restarted, tallies) = std::thread::scope(|threads| {

@@ -1,4 +1,4 @@
-//! `annulus-node sidecar` before a ring of real processes: what an application sees at its port on localhost.
+//! `annulus-node sidecar` in front of a ring of real processes, as seen by an application on localhost.
 
 mod outages;
 
@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// A sidecar, with the folder that its pod would have; ended when dropped.
+/// A sidecar, with the credentials directory that its pod would have. Dropping it stops the process.
 struct Sidecar {
     process: Child,
     folder: tempfile::TempDir,
@@ -26,7 +26,7 @@ struct Sidecar {
 }
 
 impl Sidecar {
-    /// For the user `app` of a ring. What it says of itself goes where the test's output goes.
+    /// Starts a sidecar for the user `app` of a ring. It logs to the test's output.
     fn start(ring: &Ring) -> anyhow::Result<Self> {
         let folder = tempfile::tempdir()?;
         symlink(ring.dir.path().join("tls/ca.crt"), folder.path().join("ca.crt"))?;
@@ -57,7 +57,7 @@ impl Sidecar {
         Ok(page)
     }
 
-    /// Waits until its metrics have this line.
+    /// Waits until its metrics contain this line.
     fn tells(&self, line: &str) -> anyhow::Result<()> {
         let began = Instant::now();
         while !self.page("/metrics")?.contains(&format!("{line}\n")) {
@@ -67,13 +67,13 @@ impl Sidecar {
         Ok(())
     }
 
-    /// As an application connects: without a password or anything else.
+    /// Connects as an application does, without a password or TLS.
     fn connect(&self) -> redis::RedisResult<redis::Connection> {
         let client = redis::Client::open(format!("redis://localhost:{}/", self.port))?;
         client.get_connection_with_timeout(Duration::from_secs(10))
     }
 
-    /// The same, without a library.
+    /// Opens a plain TCP connection, without a client library.
     fn connect_raw(&self) -> std::io::Result<TcpStream> {
         let connection = TcpStream::connect((Ipv4Addr::LOCALHOST, self.port))?;
         connection.set_read_timeout(Some(LIMIT))?;
@@ -92,14 +92,14 @@ fn free_port() -> anyhow::Result<u16> {
     Ok(TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?.port())
 }
 
-/// Writes the users of a ring: `app` with this password.
+/// Writes a ring's ACL file, with the user `app` and this password.
 fn write_users(path: &Path, password: &str) -> anyhow::Result<()> {
     let aside = path.with_extension("new");
     std::fs::write(&aside, format!("user app on >{password} allkeys allchannels +@all\n"))?;
     Ok(std::fs::rename(aside, path)?)
 }
 
-/// A ring whose clients have to log in and to speak TLS, and a sidecar before it.
+/// Starts a ring that requires authentication and TLS, and a sidecar in front of it.
 fn ring_and_sidecar() -> anyhow::Result<(tempfile::TempDir, Ring, Sidecar)> {
     let users = tempfile::tempdir()?;
     let file = users.path().join("users.acl");
@@ -112,7 +112,7 @@ fn ring_and_sidecar() -> anyhow::Result<(tempfile::TempDir, Ring, Sidecar)> {
     Ok((users, ring, sidecar))
 }
 
-/// Number of the node that a connection leads to, and the connection's there.
+/// Returns the number of the node behind a connection, and the client ID on that node.
 fn place_of(connection: &mut redis::Connection) -> anyhow::Result<(u16, u64)> {
     let line: String = redis::cmd("CLIENT").arg("INFO").query(connection)?;
     let field = |name: &str| line.split_whitespace().find_map(|field| field.strip_prefix(name));
@@ -120,7 +120,7 @@ fn place_of(connection: &mut redis::Connection) -> anyhow::Result<(u16, u64)> {
     Ok((port % 10, field("id=").context("no number")?.parse()?))
 }
 
-/// Repeats a step until it succeeds.
+/// Retries a step until it succeeds.
 fn eventually<T>(what: &str, mut step: impl FnMut() -> redis::RedisResult<T>) -> anyhow::Result<T> {
     let began = Instant::now();
     loop {
@@ -132,9 +132,10 @@ fn eventually<T>(what: &str, mut step: impl FnMut() -> redis::RedisResult<T>) ->
     }
 }
 
-/// Commands that keep something for their connection, wait, or have long replies: a proxy that looked at them would have to know each.
+/// Covers commands that have connection state, block, or have long replies. A proxy that interpreted commands would need to
+/// handle each.
 #[test]
-fn an_application_needs_neither_password_nor_certificate_and_has_all_commands() -> anyhow::Result<()> {
+fn application_can_use_all_commands_without_credentials() -> anyhow::Result<()> {
     let (_users, ring, sidecar) = ring_and_sidecar()?;
     let stranger = redis::Client::open(format!("redis://{}/", ring.address(0)))?.get_connection();
     ensure!(stranger.is_err(), "nodes let an application in that does not speak TLS");
@@ -163,7 +164,7 @@ fn an_application_needs_neither_password_nor_certificate_and_has_all_commands() 
     let mut waiting = sidecar.connect()?;
     let popped = std::thread::spawn(move || {
         let popped = redis::cmd("BLPOP").arg("queue").arg(20).query::<(String, String)>(&mut waiting);
-        // It stays open.
+        // Keep the connection open.
         popped.map(|popped| (popped, waiting))
     });
     let mut listening = sidecar.connect()?;
@@ -181,9 +182,9 @@ fn an_application_needs_neither_password_nor_certificate_and_has_all_commands() 
     Ok(())
 }
 
-/// The node closes the connection, too, and has not answered. Nobody is to ask another one.
+/// The node then closes its connection too, without a reply. The sidecar must not retry the request on another node.
 #[test]
-fn an_application_that_no_longer_waits_leaves_nothing_behind() -> anyhow::Result<()> {
+fn disconnect_of_a_blocked_client_closes_its_node_connection() -> anyhow::Result<()> {
     let (_users, _ring, sidecar) = ring_and_sidecar()?;
     let mut connection = sidecar.connect_raw()?;
     connection.write_all(b"*3\r\n$5\r\nBLPOP\r\n$4\r\nnone\r\n$1\r\n0\r\n")?;
@@ -195,7 +196,7 @@ fn an_application_that_no_longer_waits_leaves_nothing_behind() -> anyhow::Result
 
 /// An application that has sent all its requests may close its half of the connection, as `redis-cli --pipe` does.
 #[test]
-fn requests_are_answered_after_the_last_one_was_sent() -> anyhow::Result<()> {
+fn pending_requests_get_replies_after_a_half_close() -> anyhow::Result<()> {
     let (_users, _ring, sidecar) = ring_and_sidecar()?;
     let mut connection = sidecar.connect_raw()?;
     connection.write_all("INCR sent\r\n".repeat(1000).as_bytes())?;
@@ -205,9 +206,9 @@ fn requests_are_answered_after_the_last_one_was_sent() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// As at a node, a library has to connect anew: another node does not go on.
+/// As with a direct connection, the client must reconnect. The sidecar does not fail over to another node.
 #[test]
-fn a_connection_that_a_node_has_given_up_is_closed() -> anyhow::Result<()> {
+fn connection_closed_deliberately_by_a_node_is_closed_to_the_client() -> anyhow::Result<()> {
     let (_users, _ring, sidecar) = ring_and_sidecar()?;
     let kill = "CLIENT KILL USER app SKIPME no".split(' ').map(|word| format!("${}\r\n{word}\r\n", word.len()));
     for (request, expected) in [
@@ -223,7 +224,7 @@ fn a_connection_that_a_node_has_given_up_is_closed() -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_new_password_and_a_new_authority_need_no_restart() -> anyhow::Result<()> {
+fn new_password_and_new_ca_apply_without_restart() -> anyhow::Result<()> {
     let (users, mut ring, sidecar) = ring_and_sidecar()?;
     redis::cmd("SET").arg("kept").arg("x").exec(&mut sidecar.connect()?)?;
     let read = || redis::cmd("GET").arg("kept").query::<String>(&mut sidecar.connect()?);
@@ -236,11 +237,11 @@ fn a_new_password_and_a_new_authority_need_no_restart() -> anyhow::Result<()> {
     std::fs::write(sidecar.folder.path().join("password"), "second\n")?;
     ensure!(eventually("the new password does not work", read)? == "x");
 
-    // Each start of such a ring has another authority, whose certificate is in the same file.
+    // The ring creates a new CA on each start, and writes its certificate to the same file.
     let authority = || std::fs::read(sidecar.folder.path().join("ca.crt"));
     let before = authority()?;
     ring.stop()?;
-    // It connects while there is no node, and asks once there is one.
+    // This client connects while all nodes are down, and sends its request once they are up.
     let early = sidecar.connect_raw()?;
     ring.supervisor = supervise(ring.dir.path(), ring.resp_port, &[("ANNULUS_REQUIRE_CLIENT_TLS", "true")], &[])?;
     ensure!(authority()? != before, "the authority is the same");
@@ -252,11 +253,11 @@ fn a_new_password_and_a_new_authority_need_no_restart() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// As when a Secret is deleted and made again, and reaches pods later than nodes, or earlier.
+/// Models a Secret that is deleted and recreated, and that reaches the application pods before or after the nodes.
 #[test]
-fn the_last_login_that_worked_is_used_until_another_does() -> anyhow::Result<()> {
+fn last_working_credentials_are_used_until_new_ones_work() -> anyhow::Result<()> {
     let (_users, _ring, sidecar) = ring_and_sidecar()?;
-    // Each keeps its connection, so that the next one has to log in.
+    // Keep every connection open, so that the next one must authenticate again.
     let mut open = vec![sidecar.connect()?];
     redis::cmd("SET").arg("kept").arg("x").exec(&mut open[0])?;
     let mut read = |when: &str| -> anyhow::Result<()> {
@@ -275,9 +276,9 @@ fn the_last_login_that_worked_is_used_until_another_does() -> anyhow::Result<()>
     Ok(())
 }
 
-/// To open a connection costs a node more than most requests, and some languages open one for each.
+/// Opening a connection costs a node more than most requests, and some languages open one for each request.
 #[test]
-fn connections_to_nodes_are_used_again_and_keep_nothing_of_who_had_them() -> anyhow::Result<()> {
+fn node_connections_are_reused_without_leaking_client_state() -> anyhow::Result<()> {
     let (_users, _ring, sidecar) = ring_and_sidecar()?;
     let mut places = BTreeSet::new();
     for _ in 0..50 {
@@ -297,9 +298,10 @@ fn connections_to_nodes_are_used_again_and_keep_nothing_of_who_had_them() -> any
     Ok(())
 }
 
-/// Other clients are shown a certificate that the sidecar does not know. Such a ring has no users either, and needs no login.
+/// The nodes present other clients with a certificate that the sidecar does not trust. This ring also has no users, so it needs
+/// no authentication.
 #[test]
-fn nodes_are_known_whatever_certificate_other_clients_are_shown() -> anyhow::Result<()> {
+fn sidecar_verifies_nodes_that_have_a_custom_client_certificate() -> anyhow::Result<()> {
     let (folder, now) = (tempfile::tempdir()?, UnixTime::now());
     let subject = Subject { role: Role::Node, dns_names: vec!["localhost".to_owned()], addresses: Vec::new() };
     let other = Authority::create("another", now)?.issue(&subject, now, Duration::from_secs(3600))?;
@@ -312,9 +314,10 @@ fn nodes_are_known_whatever_certificate_other_clients_are_shown() -> anyhow::Res
     Ok(())
 }
 
-/// As in a pod of another namespace: its token is all that the sidecar has. Until the nodes have the API server's keys it is refused.
+/// Models a pod in another namespace, whose sidecar has only its token. Nodes reject the token until they have the API server's
+/// keys.
 #[test]
-fn a_service_account_logs_in_by_its_token() -> anyhow::Result<()> {
+fn service_account_authenticates_with_its_token() -> anyhow::Result<()> {
     let (users, ring, sidecar) = ring_and_sidecar()?;
     let tokens: serde_json::Value =
         serde_json::from_str(&std::fs::read_to_string("../redis/src/users/tokens.json")?)?;
@@ -331,7 +334,7 @@ fn a_service_account_logs_in_by_its_token() -> anyhow::Result<()> {
     ensure!(redis::cmd("ACL").arg("WHOAMI").query::<String>(&mut connection)? == account);
     let refused = redis::cmd("SET").arg("other:a").arg("x").exec(&mut connection);
     ensure!(refused.as_ref().is_err_and(|error| error.to_string().contains("key")), "{refused:?}");
-    // A password from before the cluster had other users is not tried, and refused, for each connection.
+    // An obsolete password must not be tried and rejected again for each connection.
     std::fs::write(sidecar.folder.path().join("password"), "first")?;
     let errors_of_node = |_| -> redis::RedisResult<(String, String)> {
         let mut connection = sidecar.connect()?;
@@ -343,7 +346,8 @@ fn a_service_account_logs_in_by_its_token() -> anyhow::Result<()> {
     let is_known = |(node, errors)| before.get(node).is_none_or(|before| before == errors);
     ensure!(after.iter().all(is_known), "{before:?} {after:?}");
     std::fs::write(&file, "user somebody on nopass\n")?;
-    // Another error may come first: a node that reads the file while the sidecar logs in closes the connection.
+    // A different error may come first, because a node closes the connection if it reloads the file while the sidecar
+    // authenticates.
     eventually("it still has rights", || match redis::cmd("GET").arg("web:a").exec(&mut connection) {
         Err(error) if error.to_string().contains("no rights") => Ok(()),
         Err(error) => Err(error),
@@ -353,7 +357,7 @@ fn a_service_account_logs_in_by_its_token() -> anyhow::Result<()> {
 }
 
 #[test]
-fn localhost_is_never_the_one_of_a_whole_host() -> anyhow::Result<()> {
+fn sidecar_refuses_to_start_with_host_network() -> anyhow::Result<()> {
     let output = Command::new(sibling_binary("annulus-node")?)
         .args(["sidecar", "--port", &free_port()?.to_string(), "--http", "127.0.0.1:0", "--store", "127.0.0.1:1"])
         .envs([("POD_IP", "192.0.2.7"), ("HOST_IP", "192.0.2.7")])

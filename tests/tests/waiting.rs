@@ -17,7 +17,7 @@ fn connect(address: &str) -> anyhow::Result<Connection> {
     Ok(connection)
 }
 
-/// Waits until a client of a node waits.
+/// Waits until the client with this ID is blocked on a node.
 fn until_it_waits(address: &str, id: u64) -> anyhow::Result<()> {
     let (mut watcher, began) = (connect(address)?, Instant::now());
     while !cmd("CLIENT").arg("LIST").arg("ID").arg(id).query::<String>(&mut watcher)?.contains("flags=b") {
@@ -27,7 +27,7 @@ fn until_it_waits(address: &str, id: u64) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Has clients wait for a key, one after the other, and tells who gets what.
+/// Blocks clients on a key one after another. Returns a channel with each client's index and the element that it receives.
 fn wait_in_turn(ring: &Ring, key: &str, nodes: &[u16]) -> anyhow::Result<Receiver<(usize, Option<String>)>> {
     let (got, taken) = channel();
     for (client, &node) in nodes.iter().enumerate() {
@@ -42,7 +42,8 @@ fn wait_in_turn(ring: &Ring, key: &str, nodes: &[u16]) -> anyhow::Result<Receive
     Ok(taken)
 }
 
-/// Kills a node, and waits until the others know it or it is back. Before that, a change may be forwarded to it and fail.
+/// Kills a node, and waits until the others have detected that or it has restarted. Before then, a write may be forwarded to it
+/// and fail.
 fn kill_until_noticed(ring: &Ring, killed: u16) -> anyhow::Result<()> {
     let (pid, began) = (ring.pid_of(killed.into())?, Instant::now());
     signal(pid, SIGKILL)?;
@@ -63,7 +64,7 @@ fn kill_until_noticed(ring: &Ring, killed: u16) -> anyhow::Result<()> {
 #[test]
 fn blocked_clients_are_served_after_a_node_crash() -> anyhow::Result<()> {
     let ring = Ring::start(&["--nodes", &NODES.to_string()])?;
-    // Each node keeps the lines of some.
+    // Enough keys that each node has the wait queues of some.
     let keys: Vec<String> = (0..12).map(|key| format!("queue:{key}")).collect();
     let taken = keys.iter().map(|key| wait_in_turn(&ring, key, &[0, 1])).collect::<anyhow::Result<Vec<_>>>()?;
     kill_until_noticed(&ring, 2)?;

@@ -1,4 +1,4 @@
-//! What the API server lets in, and what it refuses, with a message that says what to do.
+//! Which specs the API server accepts, and that its rejections say how to fix the spec.
 
 use crate::harness::fresh_namespace;
 use annulus_operator::crd::{KeyValueCluster, KeyValueUser};
@@ -19,14 +19,15 @@ fn cluster(name: &str, spec: &Value) -> anyhow::Result<DynamicObject> {
     Ok(serde_json::from_value(manifest)?)
 }
 
-/// What is refused when this is created, which it is not.
+/// Creates a cluster in a dry run. Returns the error message, or an empty string if it is accepted.
 async fn refused(clusters: &Clusters, name: &str, spec: &Value) -> anyhow::Result<String> {
     let tried =
         clusters.create(&PostParams { dry_run: true, ..PostParams::default() }, &cluster(name, spec)?).await;
     Ok(tried.map_or_else(|error| error.to_string(), |_| String::new()))
 }
 
-/// What is refused when the first becomes the second. `status`: what the operator has noted meanwhile.
+/// Changes the spec from `before` to `after` in a dry run, and returns the error message or an empty string. `status` simulates
+/// the status written by the operator.
 async fn refused_change(
     clusters: &Clusters,
     before: &Value,
@@ -46,7 +47,7 @@ async fn refused_change(
         changed.metadata.resource_version = noted.metadata.resource_version;
         tries += 1;
         match clusters.replace(name, &dry, &changed).await {
-            // The operator has written its own status in between.
+            // The operator has updated the status concurrently.
             Err(kube::Error::Api(error)) if error.code == 409 && tries < 10 => {}
             tried => break tried.map_or_else(|error| error.to_string(), |_| String::new()),
         }
@@ -58,7 +59,7 @@ async fn refused_change(
 
 #[tokio::test]
 #[ignore = "needs a Kubernetes: make e2e"]
-async fn what_cannot_work_is_refused_with_what_to_do() -> anyhow::Result<()> {
+async fn invalid_specs_are_rejected_with_actionable_messages() -> anyhow::Result<()> {
     fresh_namespace("admission").await?;
     let client = kube::Client::try_default().await?;
     let clusters = Api::namespaced_with(client, "admission", &ApiResource::erase::<KeyValueCluster>(&()));
@@ -84,7 +85,7 @@ async fn what_cannot_work_is_refused_with_what_to_do() -> anyhow::Result<()> {
 
 #[tokio::test]
 #[ignore = "needs a Kubernetes: make e2e"]
-async fn rules_of_users_are_about_keys_channels_and_commands() -> anyhow::Result<()> {
+async fn user_rules_may_cover_only_keys_channels_and_commands() -> anyhow::Result<()> {
     let client = kube::Client::try_default().await?;
     let users: Api<DynamicObject> =
         Api::namespaced_with(client, "default", &ApiResource::erase::<KeyValueUser>(&()));
@@ -137,7 +138,7 @@ fn works() -> Vec<Value> {
     ]
 }
 
-/// Name, spec, and what the refusal has to say.
+/// Invalid clusters: the name, the spec, and the text that the error must contain.
 fn cannot_work() -> Vec<(String, Value, &'static str)> {
     let specs = [
         (json!({"replicas": 2}), "raise replicas"),
@@ -177,7 +178,7 @@ fn cannot_work() -> Vec<(String, Value, &'static str)> {
     specs.chain(names.map(|(name, expected)| (name, json!({}), expected))).collect()
 }
 
-/// Spec before, what the operator has noted, spec after, and what the refusal has to say; nothing: it is let in.
+/// Updates: the old spec, the status, the new spec, and the text that the error must contain (empty if it is accepted).
 fn changes() -> Vec<(Value, Value, Value, &'static str)> {
     let (none, of_1) = (json!({}), json!({"volumeSize": "1Gi"}));
     let of_size = |size: &str| json!({"storage": {"size": size}});
@@ -187,7 +188,7 @@ fn changes() -> Vec<(Value, Value, Value, &'static str)> {
         (of_class("a"), none.clone(), of_class("b"), "keep their class"),
         (none.clone(), none.clone(), of_class("b"), "keep their class"),
         (of_class("a"), none.clone(), none.clone(), "keep their class"),
-        // A larger size that the storage class cannot give is taken back.
+        // An expansion that the storage class cannot fulfil may be reverted.
         (of_size("2Gi"), of_1.clone(), of_size("1Gi"), ""),
         (of_size("2Gi"), of_1, of_size("1000Mi"), "may not be less than what the volumes have"),
         (of_size("1Gi"), none.clone(), of_size("1024Mi"), ""),

@@ -1,4 +1,4 @@
-//! A cluster that is deleted and made again goes on with its volumes.
+//! A cluster that is deleted and recreated adopts its old volumes.
 
 use crate::harness::{LIMIT, SHAPE, clean_up, fresh_namespace, load, manifest};
 use annulus_tests::kvc::{Kvc, kubectl_ok};
@@ -7,13 +7,13 @@ use anyhow::{Context, ensure};
 
 #[tokio::test]
 #[ignore = "needs a Kubernetes: make e2e"]
-async fn a_deleted_cluster_comes_back_with_everything_in_it() -> anyhow::Result<()> {
+async fn recreated_cluster_adopts_its_volumes_and_data() -> anyhow::Result<()> {
     fresh_namespace("adoption").await?;
     let kvc = Kvc::new(kube::Client::try_default().await?, "adoption", "kv");
     let manifest = manifest("kv", "replicas: 3\npartitions: 64\nstorage: {size: 1Gi}");
     kvc.apply(&manifest).await?;
     kvc.settled(3, LIMIT).await?;
-    // The manifest says fewer than there are.
+    // Scale beyond the manifest's replica count, so that the recreated cluster has a surplus member.
     kvc.scale(4).await?;
     kvc.settled(4, LIMIT).await?;
     let (addresses, workload) = load(&kvc).await?;

@@ -1,4 +1,4 @@
-//! A cluster is backed up under load, lost with all its volumes, and restored into another size.
+//! A cluster is backed up under load, lost with all its volumes, and restored into a cluster of a different size.
 
 use crate::harness::{LIMIT, clean_up, cluster, load, manifest};
 use annulus_operator::crd::{JobPhase, KeyValueCluster, KeyValueClusterStatus};
@@ -17,7 +17,7 @@ metadata: {name: archive}
 spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}
 ";
 
-/// Items of other types than the load writes, and how each is read.
+/// Keys of types that the workload does not write: the command that writes each, and the one that reads it.
 pub const OTHERS: [(&str, &str); 6] = [
     ("HSET h a 1 b 2", "HGETALL h"),
     ("RPUSH l x y z", "LRANGE l 0 -1"),
@@ -29,7 +29,7 @@ pub const OTHERS: [(&str, &str); 6] = [
 
 #[tokio::test]
 #[ignore = "needs a Kubernetes: make e2e"]
-async fn a_cluster_is_backed_up_under_load_lost_and_restored_into_another_size() -> anyhow::Result<()> {
+async fn backup_under_load_restores_into_a_cluster_of_another_size() -> anyhow::Result<()> {
     let kvc = cluster("backups", 3, "backup: {to: pvc://archive/kv, keep: 3}").await?;
     kubectl_ok(&["-n", &kvc.namespace, "apply", "-f", "-"], CLAIM).await?;
     let (addresses, workload) = load(&kvc).await?;
@@ -53,7 +53,7 @@ async fn a_cluster_is_backed_up_under_load_lost_and_restored_into_another_size()
     ensure!(backups.contains("under-load") && backups.contains("at-rest"), "not all backups are listed");
     let (before, keys) = (others(&mut client).await?, say(&mut client, "DBSIZE").await?);
 
-    // Everything goes but the claim with the backups.
+    // Delete everything except the claim with the backups.
     kubectl_ok(&["-n", &kvc.namespace, "delete", "kvc", "kv", "--wait=true", "--timeout=120s"], "").await?;
     let volumes = ["-n", &kvc.namespace, "delete", "pvc", "-l", "annulus.dev/cluster=kv", "--timeout=120s"];
     kubectl_ok(&volumes, "").await?;
@@ -88,10 +88,10 @@ async fn a_cluster_is_backed_up_under_load_lost_and_restored_into_another_size()
     clean_up(&kvc).await
 }
 
-/// The advice for the worst night, followed to the letter while backups go on.
+/// Follows the status message's instructions after a total data loss exactly, while backups continue.
 #[tokio::test]
 #[ignore = "needs a Kubernetes: make e2e"]
-async fn what_was_lost_comes_back_from_the_last_backup_before() -> anyhow::Result<()> {
+async fn lost_data_is_restored_from_the_last_backup_before_the_loss() -> anyhow::Result<()> {
     let kvc = cluster("lost-and-restored", 3, "backup: {to: pvc://archive/kv, keep: 2}").await?;
     kubectl_ok(&["-n", &kvc.namespace, "apply", "-f", "-"], CLAIM).await?;
     let (addresses, workload) = load(&kvc).await?;
@@ -123,7 +123,8 @@ async fn what_was_lost_comes_back_from_the_last_backup_before() -> anyhow::Resul
     clean_up(&kvc).await
 }
 
-/// Whether the backup of this name is complete. One that failed is none, so the test ends with the status that says why.
+/// Whether the backup with this name has succeeded. After a failure this stays false, so the test times out with a status that
+/// says why.
 pub fn backed_up(cluster: &KeyValueCluster, name: &str) -> bool {
     let backup = cluster.status.as_ref().and_then(|status| status.backup.as_ref());
     let done = backup.and_then(|backup| backup.last_success.as_ref());
@@ -138,7 +139,7 @@ pub async fn others(client: &mut ConnectionManager) -> anyhow::Result<Vec<String
     Ok(read)
 }
 
-/// What is answered to a command. Of sets the order does not matter.
+/// Executes a command and formats its reply. The members of a set are sorted.
 pub async fn say(client: &mut ConnectionManager, command: &str) -> anyhow::Result<String> {
     let mut words = command.split(' ');
     let mut request = redis::cmd(words.next().unwrap_or_default());
@@ -156,7 +157,7 @@ pub async fn say(client: &mut ConnectionManager, command: &str) -> anyhow::Resul
     })
 }
 
-/// What `kubectl annulus` prints.
+/// Runs `kubectl annulus`, and returns its output.
 pub async fn annulus(kvc: &Kvc, arguments: &[&str]) -> anyhow::Result<String> {
     let mut command = Command::new(sibling_binary("kubectl-annulus")?);
     let output = command.args(["--namespace", &kvc.namespace]).args(arguments).output().await?;

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 const NAME: &str = "fixed-size";
 const VOLUME_BYTES: u64 = 4_000_000_000;
-/// Longest time to fill the volumes, or to move half of their data.
+/// Timeout for filling the volumes, or for moving half of their data.
 const BULK_LIMIT: Duration = Duration::from_secs(1800);
 
 /// A block device in a file, which is detached when dropped. The kubelet formats and mounts it.
@@ -57,7 +57,7 @@ async fn old_nodes(kvc: &Kvc) -> anyhow::Result<Vec<String>> {
     addresses.collect::<Option<_>>().context("a pod has no address")
 }
 
-/// Live bytes, and bytes on disk without and of journals.
+/// Returns the live bytes, the bytes on disk excluding journals, and the bytes of journals.
 fn disk_use(address: &str) -> anyhow::Result<[u64; 3]> {
     let metrics = Metrics::read(address)?;
     let (used, journals) = (metrics.get("annulus_disk_used_bytes")?, metrics.get("annulus_disk_journal_bytes")?);

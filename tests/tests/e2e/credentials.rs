@@ -13,10 +13,10 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-/// How long all steps to a new authority may take: the kubelet looks every minute or so what has become of a Secret.
+/// Timeout for a complete CA rotation. The kubelet refreshes a mounted Secret only about once a minute.
 const ROTATION_LIMIT: Duration = Duration::from_secs(600);
 
-/// As much of cert-manager as the operator sees.
+/// The part of cert-manager that the operator sees: its CRD.
 const CERT_MANAGER: &str = "apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata: {name: certificates.cert-manager.io}
@@ -38,7 +38,7 @@ async fn certificates_and_their_authority_are_renewed_under_load_without_a_resta
     let (addresses, workload) = load(&kvc).await?;
     let restarts = restarts(&kvc).await?;
 
-    // The operator recreates it, with another certificate of the same authority.
+    // The operator recreates the Secret, with a new certificate from the same CA.
     let before = certificates(&kvc, &authorities(&kvc).await?).await?;
     kubectl_ok(&["-n", &kvc.namespace, "delete", "secret", "kv-peers"], "").await?;
     let began = Instant::now();
@@ -52,7 +52,7 @@ async fn certificates_and_their_authority_are_renewed_under_load_without_a_resta
     }
     println!("all nodes have the new certificate after {:.0} s", began.elapsed().as_secs_f64());
 
-    // Another authority comes in steps, each of which costs the operator its life.
+    // The CA is rotated in several steps. Kill the operator at each step.
     let first = authorities(&kvc).await?;
     kubectl_ok(&["-n", &kvc.namespace, "delete", "secret", "kv-authority"], "").await?;
     let (began, mut given, mut steps) = (Instant::now(), peers(&kvc).await?, 0);
@@ -66,7 +66,7 @@ async fn certificates_and_their_authority_are_renewed_under_load_without_a_resta
         }
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
-    // Nobody but the new one is needed to know all nodes.
+    // The new CA alone must be enough to verify all nodes.
     certificates(&kvc, &authorities(&kvc).await?).await?;
     println!("another authority after {:.0} s", began.elapsed().as_secs_f64());
 
@@ -79,14 +79,14 @@ async fn certificates_and_their_authority_are_renewed_under_load_without_a_resta
 
 #[tokio::test]
 #[ignore = "needs a Kubernetes: make e2e"]
-async fn clients_are_shown_the_certificate_of_an_issuer() -> anyhow::Result<()> {
+async fn nodes_present_the_issuers_certificate_to_clients() -> anyhow::Result<()> {
     kubectl_ok(&["apply", "-f", "-"], CERT_MANAGER).await?;
     let kvc = cluster("issuer", 1, "replicationFactor: 1\ntls: {issuerRef: {name: company}}").await?;
     certificates(&kvc, &authorities(&kvc).await?).await.context("until it is issued, the cluster's own")?;
     let asked = ["-n", &kvc.namespace, "get", "certificate", "kv-clients", "-o", "jsonpath={.spec.secretName}"];
     let secret = kubectl_ok(&asked, "").await?;
 
-    // What cert-manager would do.
+    // Issue the certificate as cert-manager would.
     let (company, now) = (Authority::create("company", UnixTime::now())?, UnixTime::now());
     let dns_names = vec![format!("*.kv-nodes.{}.svc", kvc.namespace)];
     let subject = Subject { role: Role::Node, dns_names, addresses: Vec::new() };
@@ -120,18 +120,18 @@ async fn restarts(kvc: &Kvc) -> anyhow::Result<Vec<Option<String>>> {
     Ok(kvc.pods().await?.into_iter().map(|pod| pod.metadata.uid).collect())
 }
 
-/// What nodes are given.
+/// Returns the contents of the Secret that the nodes mount.
 async fn peers(kvc: &Kvc) -> anyhow::Result<String> {
     kubectl_ok(&["-n", &kvc.namespace, "get", "secret", "kv-peers", "-o", "jsonpath={.data}"], "").await
 }
 
-/// What clients know the nodes by.
+/// Returns the CA certificates with which clients verify the nodes.
 async fn authorities(kvc: &Kvc) -> anyhow::Result<String> {
     let read = ["-n", &kvc.namespace, "get", "configmap", "kv-ca", "-o", r"jsonpath={.data.ca\.crt}"];
     kubectl_ok(&read, "").await
 }
 
-/// The certificate that each node shows to a client who trusts these authorities.
+/// Returns the certificate that each node presents to a client that trusts these CAs.
 async fn certificates(kvc: &Kvc, authorities: &str) -> anyhow::Result<Vec<Vec<u8>>> {
     let mut roots = RootCertStore::empty();
     for authority in CertificateDer::pem_slice_iter(authorities.as_bytes()) {
@@ -146,7 +146,7 @@ async fn certificates(kvc: &Kvc, authorities: &str) -> anyhow::Result<Vec<Vec<u8
         let (name, ip) = name.zip(ip).context("a pod without an address")?;
         let name = ServerName::try_from(format!("{name}.kv-nodes.{}.svc", kvc.namespace))?;
         let mut stream = client.connect(name, TcpStream::connect(format!("{ip}:6379")).await?).await?;
-        // Any answer will do: there was no login.
+        // Any reply suffices, and the client has not authenticated.
         stream.write_all(b"QUIT\r\n").await?;
         let mut answer = [0; 5];
         stream.read_exact(&mut answer).await?;

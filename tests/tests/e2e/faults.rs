@@ -1,4 +1,4 @@
-//! Things taken away by force, under load.
+//! Pods, processes and objects are forcibly removed under load.
 
 use crate::harness::{Failures, LIMIT, clean_up, cluster, load, node_process, verify};
 use annulus_tests::kvc::kubectl_ok;
@@ -7,7 +7,7 @@ use std::time::Duration;
 
 #[tokio::test]
 #[ignore = "needs a Kubernetes: make e2e"]
-async fn a_pod_and_a_process_are_killed() -> anyhow::Result<()> {
+async fn killing_a_pod_and_a_process_loses_no_data() -> anyhow::Result<()> {
     let kvc = cluster("kill", 3, "").await?;
     let (addresses, workload) = load(&kvc).await?;
     kubectl_ok(&["-n", &kvc.namespace, "delete", "pod", "kv-1", "--grace-period=0", "--force"], "").await?;
@@ -35,7 +35,7 @@ async fn restarts(kvc: &annulus_tests::kvc::Kvc, pod: &str) -> anyhow::Result<i3
 
 #[tokio::test]
 #[ignore = "needs a Kubernetes: make e2e"]
-async fn the_operator_is_killed_while_data_moves() -> anyhow::Result<()> {
+async fn rebalance_completes_after_the_operator_is_killed() -> anyhow::Result<()> {
     let kvc = cluster("operator-kill", 3, "rebalance: {maxBytesPerSecond: 1048576}").await?;
     let (addresses, workload) = load(&kvc).await?;
     kvc.scale(5).await?;
@@ -54,7 +54,7 @@ async fn the_operator_is_killed_while_data_moves() -> anyhow::Result<()> {
 
 #[tokio::test]
 #[ignore = "needs a Kubernetes: make e2e"]
-async fn a_deleted_ring_comes_back_from_the_nodes() -> anyhow::Result<()> {
+async fn deleted_ring_configmap_is_restored_from_the_nodes() -> anyhow::Result<()> {
     let kvc = cluster("ring-deleted", 3, "").await?;
     let (addresses, workload) = load(&kvc).await?;
     let read = ["-n", &kvc.namespace, "get", "configmap", "kv-ring", "-o", r"jsonpath={.data.ring\.json}"];
@@ -78,7 +78,7 @@ async fn a_deleted_ring_comes_back_from_the_nodes() -> anyhow::Result<()> {
 
 #[tokio::test]
 #[ignore = "needs a Kubernetes: make e2e"]
-async fn a_statefulset_scaled_by_hand_is_put_back() -> anyhow::Result<()> {
+async fn manual_scaling_of_the_statefulset_is_reverted() -> anyhow::Result<()> {
     let kvc = cluster("by-hand", 4, "").await?;
     let (addresses, workload) = load(&kvc).await?;
     kubectl_ok(&["-n", &kvc.namespace, "scale", "statefulset/kv", "--replicas=3"], "").await?;

@@ -1,4 +1,4 @@
-//! A cluster follows another one by its backups and takes over: as planned, and when the first one is lost.
+//! A standby cluster applies the primary's backups and is promoted: in a planned switchover, and after the primary is lost.
 
 use crate::backups::{OTHERS, annulus, backed_up, others, say};
 use crate::harness::{LIMIT, clean_up, cluster, delete_pod, fresh_namespace, load, manifest, processes};
@@ -20,7 +20,7 @@ spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}
 
 #[tokio::test]
 #[ignore = "needs a Kubernetes: make e2e"]
-async fn a_cluster_follows_another_one_and_takes_over() -> anyhow::Result<()> {
+async fn standby_applies_backups_and_is_promoted() -> anyhow::Result<()> {
     let first = cluster("following", 3, "backup: {to: pvc://archive/kv, keep: 3}").await?;
     kubectl_ok(&["-n", &first.namespace, "apply", "-f", "-"], CLAIM).await?;
     let (addresses, workload) = load(&first).await?;
@@ -65,7 +65,7 @@ async fn a_cluster_follows_another_one_and_takes_over() -> anyhow::Result<()> {
     clean_up(&first).await
 }
 
-/// The cluster that has taken over is the next one to be lost. `FOLLOW_ROUNDS`: how often.
+/// In each round, the promoted cluster is the next to be lost. `FOLLOW_ROUNDS` sets the number of rounds.
 #[tokio::test]
 #[ignore = "needs a Kubernetes: make e2e"]
 async fn a_region_is_lost_under_load_and_the_other_one_keeps_its_promise() -> anyhow::Result<()> {
@@ -93,7 +93,7 @@ async fn a_region_is_lost_under_load_and_the_other_one_keeps_its_promise() -> an
     clean_up(&first).await
 }
 
-/// Returns its figures.
+/// Kills the primary under load, promotes the standby, and returns a summary of the measurements.
 async fn lose_a_region(first: &Kvc, second: &Kvc) -> anyhow::Result<String> {
     let address = first.login(None).await?;
     redis::cmd("FLUSHALL").exec(&mut promise::connect(&address)?)?;
@@ -110,7 +110,7 @@ async fn lose_a_region(first: &Kvc, second: &Kvc) -> anyhow::Result<String> {
     }
     let (lost_ms, killed) = (now_ms()?, processes(first).await?);
     ensure!(killed.len() >= 3, "only {} processes of the first cluster were found", killed.len());
-    // That of a backup may have ended since.
+    // Ignore errors, because a backup process may have exited since.
     killed.iter().for_each(|(pid, _)| drop(signal(*pid, Signal::SIGKILL)));
     let written = writers.end()?;
     remove(first).await?;
@@ -119,7 +119,7 @@ async fn lose_a_region(first: &Kvc, second: &Kvc) -> anyhow::Result<String> {
     ensure!(promise::connect(&address).is_err(), "a client is let in while the cluster follows");
     let switched = Instant::now();
     second.patch(r#"{"spec": {"restore": {"follow": null}}}"#).await?;
-    // The promise holds for the very first client.
+    // The guarantee must hold for the very first client.
     let held = loop {
         if let Ok(mut client) = promise::connect(&address) {
             break Held::read(&mut client)?;
@@ -143,7 +143,7 @@ async fn lose_a_region(first: &Kvc, second: &Kvc) -> anyhow::Result<String> {
     ))
 }
 
-/// Makes one backup after the other. `asked_ms`: when the last one that is complete was asked for.
+/// Takes backups continuously. Sets `asked_ms` to the time at which the last completed backup was requested.
 async fn back_up(kvc: &Kvc, asked_ms: &mut u64) -> anyhow::Result<()> {
     loop {
         let at_ms = now_ms()?;
@@ -153,7 +153,7 @@ async fn back_up(kvc: &Kvc, asked_ms: &mut u64) -> anyhow::Result<()> {
     }
 }
 
-/// Removes a cluster with its pods and volumes, so that nothing of it starts again.
+/// Deletes a cluster with its pods and volumes, so that no part of it restarts.
 async fn remove(kvc: &Kvc) -> anyhow::Result<()> {
     let own = format!("annulus.dev/cluster={}", kvc.name);
     kubectl_ok(&["-n", &kvc.namespace, "delete", "kvc", &kvc.name, "--timeout=120s"], "").await?;
@@ -161,7 +161,7 @@ async fn remove(kvc: &Kvc) -> anyhow::Result<()> {
     kubectl_ok(&["-n", &kvc.namespace, "delete", "pvc", "-l", &own, "--wait=false"], "").await.map(drop)
 }
 
-/// The time of the promise, in milliseconds since 1970.
+/// Returns the recovery point, `status.restore.upTo`, in milliseconds since 1970.
 fn up_to_ms(cluster: &KeyValueCluster) -> anyhow::Result<u64> {
     let restore = cluster.status.as_ref().and_then(|status| status.restore.as_ref());
     let up_to = restore.and_then(|restore| restore.up_to.as_ref()).context("the status has no upTo")?;

@@ -1,4 +1,4 @@
-//! A cluster that begins with a running Redis, to which applications go on writing until somebody switches.
+//! Live migration: a new cluster copies a running Redis, to which applications keep writing until the cutover.
 
 use crate::backups::{OTHERS, annulus, others, say};
 use crate::harness::{LIMIT, clean_up, fresh_namespace, manifest};
@@ -15,7 +15,7 @@ const KEYS: usize = 5_000;
 
 #[tokio::test]
 #[ignore = "needs a Kubernetes: make e2e"]
-async fn a_cluster_begins_with_a_running_redis_and_is_opened_by_a_switch() -> anyhow::Result<()> {
+async fn cluster_copies_a_running_redis_and_admits_clients_after_cutover() -> anyhow::Result<()> {
     let (kvc, source) = beside_a_redis("from-redis", "swordfish").await?;
     let mut old = connect(&format!("127.0.0.1:{}", source.port)).await?;
     for (write, _) in OTHERS {
@@ -51,7 +51,7 @@ async fn a_cluster_begins_with_a_running_redis_and_is_opened_by_a_switch() -> an
 
 #[tokio::test]
 #[ignore = "needs a Kubernetes: make e2e"]
-async fn a_wrong_password_of_the_source_is_told_until_it_is_corrected() -> anyhow::Result<()> {
+async fn wrong_source_password_is_reported_until_corrected() -> anyhow::Result<()> {
     let (kvc, source) = beside_a_redis("wrong-password", "sailfish").await?;
     begin_with(&kvc, &source).await?;
     let is_told = |cluster: &KeyValueCluster| {
@@ -64,7 +64,7 @@ async fn a_wrong_password_of_the_source_is_told_until_it_is_corrected() -> anyho
     println!("{said}");
     ensure!(said.contains("WRONGPASS"), "it does not say what is wrong: {said}");
 
-    // As the documentation has it.
+    // Follow the documented procedure.
     kvc.apply(&login("swordfish")).await?;
     let restore = told.status.and_then(|status| status.restore).context("it has no restore")?;
     kubectl_ok(&["-n", &kvc.namespace, "delete", "job", &restore.job.job], "").await?;
@@ -72,7 +72,7 @@ async fn a_wrong_password_of_the_source_is_told_until_it_is_corrected() -> anyho
     clean_up(&kvc).await
 }
 
-/// A Redis on this machine, and a namespace with a Secret for it.
+/// Starts a Redis on this machine, and creates a namespace with a Secret for it.
 async fn beside_a_redis(namespace: &str, password: &str) -> anyhow::Result<(Kvc, RedisServer)> {
     fresh_namespace(namespace).await?;
     let kvc = Kvc::new(kube::Client::try_default().await?, namespace, "kv");
@@ -88,16 +88,16 @@ fn login(password: &str) -> String {
     format!("apiVersion: v1\nkind: Secret\nmetadata: {{name: old}}\nstringData: {data}\n")
 }
 
-/// A cluster that is filled from there.
+/// Creates a cluster that copies its data from `source`.
 async fn begin_with(kvc: &Kvc, source: &RedisServer) -> anyhow::Result<()> {
-    // Where the kubelet runs on this machine, a host's address is this machine's.
+    // The kubelet runs on this machine, so a host's address is this machine's.
     let address = "jsonpath={.items[0].status.addresses[?(@.type=='InternalIP')].address}";
     let host = kubectl_ok(&["get", "nodes", "-o", address], "").await?;
     let restore = format!("restore: {{from: 'redis://{host}:{}', secretName: old}}", source.port);
     kvc.apply(&manifest("kv", &format!("replicas: 3\npartitions: 64\nstorage: {{size: 1Gi}}\n{restore}"))).await
 }
 
-/// Whether a cluster's status has these words.
+/// Returns a check that a cluster's status contains this text.
 fn says(words: &str) -> impl Fn(&KeyValueCluster) -> bool {
     move |cluster| serde_json::to_string(&cluster.status).is_ok_and(|status| status.contains(words))
 }

@@ -1,4 +1,4 @@
-//! A cluster in a namespace of its own, filled and under load.
+//! Creates a cluster in its own namespace, loads it with data, and runs a workload on it.
 
 use annulus_tests::kvc::{Kvc, kubectl, kubectl_ok};
 use annulus_tests::ledger::Ledger;
@@ -10,23 +10,23 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// Longest time for anything that a cluster does.
+/// Timeout for any cluster operation.
 pub const LIMIT: Duration = Duration::from_secs(300);
 
 const REPLY_MAX: Duration = Duration::from_secs(10);
 
-/// Fewer requests than this show nothing.
+/// Minimum number of requests for a meaningful result.
 const REQUESTS_MIN: u64 = 1_000;
 
 pub const SHAPE: Shape = Shape { writers: 8, keys: 2_000, value_bytes: 1_000 };
 
-/// A manifest with these lines in its spec.
+/// Returns a manifest with these lines in its spec.
 pub fn manifest(name: &str, spec: &str) -> String {
     let spec: String = spec.lines().map(|line| format!("  {}\n", line.trim_end())).collect();
     format!("apiVersion: annulus.dev/v1alpha1\nkind: KeyValueCluster\nmetadata: {{name: {name}}}\nspec:\n{spec}")
 }
 
-/// A cluster of `replicas` nodes, ready, in a fresh namespace named after the test.
+/// Creates a cluster of `replicas` nodes in a fresh namespace named after the test, and waits until it is ready.
 pub async fn cluster(test: &str, replicas: i32, more: &str) -> anyhow::Result<Kvc> {
     fresh_namespace(test).await?;
     let kvc = Kvc::new(kube::Client::try_default().await?, test, "kv");
@@ -36,16 +36,16 @@ pub async fn cluster(test: &str, replicas: i32, more: &str) -> anyhow::Result<Kv
     Ok(kvc)
 }
 
-/// An empty namespace: one left by an earlier run goes first.
+/// Creates an empty namespace, after deleting any that an earlier run has left.
 pub async fn fresh_namespace(name: &str) -> anyhow::Result<()> {
     kubectl_ok(&["delete", "namespace", name, "--ignore-not-found", "--wait=true", "--timeout=120s"], "").await?;
     kubectl_ok(&["create", "namespace", name], "").await?;
-    // As strict as Kubernetes can be about pods.
+    // Enforce the strictest Pod Security Standard.
     let restricted = "pod-security.kubernetes.io/enforce=restricted";
     kubectl_ok(&["label", "namespace", name, restricted], "").await.map(drop)
 }
 
-/// One connection, which is not made again. By default it would give up a request after 500 ms.
+/// Opens a connection that does not reconnect, with a longer timeout than the default of 500 ms.
 pub async fn connect_once(client: &Client) -> RedisResult<MultiplexedConnection> {
     let config =
         AsyncConnectionConfig::new().set_connection_timeout(Some(REPLY_MAX)).set_response_timeout(Some(REPLY_MAX));
@@ -59,23 +59,23 @@ pub async fn clean_up(kvc: &Kvc) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Ends pods without a warning.
+/// Force-deletes pods without a grace period.
 pub async fn delete_pod(namespace: &str, pod: &[&str]) -> anyhow::Result<()> {
     let force = ["-n", namespace, "delete", "pod", "--grace-period=0", "--force"];
     kubectl_ok(&[&force, pod].concat(), "").await.map(drop)
 }
 
-/// Ends the operator without a warning; its Deployment starts another.
+/// Force-deletes the operator's pod. Its Deployment starts another.
 pub async fn kill_operator() -> anyhow::Result<()> {
     delete_pod("annulus-system", &["-l", "app.kubernetes.io/name=annulus-operator"]).await
 }
 
-/// Fills the cluster and starts reads and writes.
+/// Loads the cluster with data, and starts reads and writes.
 pub async fn load(kvc: &Kvc) -> anyhow::Result<(Vec<String>, Workload)> {
     load_of(kvc, SHAPE).await
 }
 
-/// The same with more or less in it.
+/// Loads the cluster with data of the given shape, and starts reads and writes.
 pub async fn load_of(kvc: &Kvc, shape: Shape) -> anyhow::Result<(Vec<String>, Workload)> {
     let addresses = vec![kvc.login(None).await?];
     let counters = Arc::new(Counters::default());
@@ -85,18 +85,18 @@ pub async fn load_of(kvc: &Kvc, shape: Shape) -> anyhow::Result<(Vec<String>, Wo
     Ok((addresses, workload))
 }
 
-/// Whether requests may fail in what a test does.
+/// Whether requests may fail during a test.
 pub enum Failures {
-    /// Not one, after a stock client's own tries.
+    /// No request may fail after a standard client's retries.
     None,
-    /// Some, while a node is taken away by force.
+    /// Requests may fail, because a node is forcibly removed.
     Some,
 }
 
-/// Ends the load and reads everything back: nothing lost, nothing wrong.
+/// Stops the workload, reads all keys back, and checks that none is lost or wrong.
 pub async fn verify(addresses: &[String], workload: Workload, failures: Failures) -> anyhow::Result<()> {
     let counters = workload.counters.clone();
-    // What was tested may have taken but a moment; what it has done to requests shows in some more of them.
+    // The tested operation may have been brief, so wait for enough requests to show its effect.
     let deadline = std::time::Instant::now() + LIMIT;
     while counters.requests.load(Ordering::Relaxed) < REQUESTS_MIN && std::time::Instant::now() < deadline {
         tokio::time::sleep(Duration::from_millis(100)).await;
@@ -122,7 +122,7 @@ pub async fn verify(addresses: &[String], workload: Workload, failures: Failures
     Ok(())
 }
 
-/// Process id, on this machine, of the node in a pod. Works where the kubelet runs on this machine.
+/// Returns the PID of the node in a pod. Requires the kubelet to run on this machine.
 pub async fn node_process(kvc: &Kvc, pod: &str) -> anyhow::Result<i32> {
     let of_pod =
         |words: &str| words.contains(&format!("--name {pod} ")) || words.contains(&format!("POD_NAME={pod} "));
@@ -130,7 +130,7 @@ pub async fn node_process(kvc: &Kvc, pod: &str) -> anyhow::Result<i32> {
     found.map(|(pid, _)| pid).with_context(|| format!("no process of {pod} runs on this machine"))
 }
 
-/// The nodes of a cluster and the programs of its Jobs that run on this machine: their process ids, with arguments and environment.
+/// Returns the processes of a cluster's nodes and Jobs on this machine: each PID, with its arguments and environment.
 pub async fn processes(kvc: &Kvc) -> anyhow::Result<Vec<(i32, String)>> {
     let uid = kvc.get().await?.metadata.uid.context("the cluster has no UID")?;
     let mut found = Vec::new();

@@ -1,4 +1,4 @@
-//! Hosts that are taken away for good, with the volumes that are on them. Only those of the local cluster can be.
+//! Permanently removes hosts together with their volumes. This works only with the local Kubernetes cluster.
 
 use crate::harness::LIMIT;
 use annulus_tests::kvc::{Kvc, kubectl_ok};
@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use tokio::process::Command;
 
-/// Whether this cluster has hosts that can be taken away.
+/// Whether hosts can be removed from this Kubernetes cluster.
 pub fn can_be_lost() -> bool {
     let can = std::env::var("ANNULUS_TARGET").as_deref() == Ok("local");
     if !can {
@@ -17,18 +17,18 @@ pub fn can_be_lost() -> bool {
     can
 }
 
-/// Ends everything on the host at once, and says that it will not come back.
+/// Crashes a host, and deletes its Node object to signal that it will not return.
 pub async fn lose(name: &str) -> anyhow::Result<()> {
     script("crash", name).await?;
     kubectl_ok(&["delete", "node", name, "--wait=true", "--timeout=60s"], "").await.map(drop)
 }
 
-/// The host comes back after all.
+/// Starts a removed host again.
 pub async fn start(name: &str) -> anyhow::Result<()> {
     script("start", name).await
 }
 
-/// Waits until every pod of the lost host is in the ring by another incarnation.
+/// Waits until every pod of the lost host is in the ring with a new incarnation.
 pub async fn until_replaced(kvc: &Kvc, lost: &[String], before: &Ring) -> anyhow::Result<()> {
     let incarnation = |ring: &Ring, pod: &str| {
         ring.members.iter().find(|member| member.name == pod).map(|member| member.incarnation)
@@ -51,7 +51,7 @@ pub async fn until_replaced(kvc: &Kvc, lost: &[String], before: &Ring) -> anyhow
     }
 }
 
-/// The host with most pods, and their names.
+/// Returns the host with the most pods, and the names of those pods.
 pub async fn most_crowded(kvc: &Kvc) -> anyhow::Result<(String, Vec<String>)> {
     let mut hosts: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for pod in kvc.pods().await? {
@@ -61,7 +61,7 @@ pub async fn most_crowded(kvc: &Kvc) -> anyhow::Result<(String, Vec<String>)> {
     hosts.into_iter().max_by_key(|(_, pods)| pods.len()).context("no pods")
 }
 
-/// Runs the local cluster's own script. It works from outside the cluster's network, where this test is not.
+/// Runs the local cluster's `node.sh`. The script must run outside the cluster's network namespace, in which this test runs.
 async fn script(what: &str, name: &str) -> anyhow::Result<()> {
     let script = std::path::absolute("cluster/node.sh")?;
     let outside = std::env::var("ANNULUS_OUTSIDE_PID").context("not run by in-cluster.sh")?;

@@ -1,4 +1,4 @@
-//! The life of a cluster in one go, which `make test-system` runs: made, filled, scaled out and in, hurt, deleted.
+//! A cluster's whole life in one test, which `make test-system` runs: creation, loading, scaling out and in, faults and deletion.
 
 use crate::harness::{Failures, LIMIT, clean_up, cluster, delete_pod, kill_operator, load, verify};
 use annulus_tests::kvc::Kvc;
@@ -9,12 +9,12 @@ use std::time::{Duration, Instant};
 
 #[tokio::test]
 #[ignore = "needs a Kubernetes: make e2e"]
-async fn a_cluster_is_scaled_and_hurt_under_load() -> anyhow::Result<()> {
+async fn scaling_and_faults_under_load_lose_no_data() -> anyhow::Result<()> {
     let kvc = cluster("life", 3, "").await?;
     let (addresses, workload) = load(&kvc).await?;
 
     kvc.scale(5).await?;
-    // On a busy machine, all may have moved between two looks.
+    // On a busy machine, the rebalance may finish between two polls.
     let seen = kvc.until("moving", LIMIT, |cluster| {
         cluster.status.as_ref().is_some_and(|status| {
             status.rebalance.is_some() || status.last_rebalance.as_ref().is_some_and(|last| last.to == 5)
@@ -41,7 +41,7 @@ async fn a_cluster_is_scaled_and_hurt_under_load() -> anyhow::Result<()> {
     clean_up(&kvc).await
 }
 
-/// Which pod it is, if it is ready.
+/// Returns the UID of a pod, if it is ready.
 async fn ready_pod(kvc: &Kvc, name: &str) -> anyhow::Result<Option<String>> {
     let pod = kvc.pods().await?.into_iter().find(|pod| pod.metadata.name.as_deref() == Some(name));
     let conditions = pod.as_ref().and_then(|pod| pod.status.as_ref()?.conditions.as_ref());

@@ -1,4 +1,4 @@
-//! The end of a cluster: volumes stay or go as the manifest says.
+//! Deleting a cluster retains or deletes its volumes, as the manifest specifies.
 
 use crate::harness::{LIMIT, clean_up, cluster};
 use crate::restarts::restarted;
@@ -27,7 +27,7 @@ async fn volumes_after_delete(kvc: &Kvc, expected: usize) -> anyhow::Result<()> 
 
 #[tokio::test]
 #[ignore = "needs a Kubernetes: make e2e"]
-async fn deleted_with_delete_takes_the_volumes_along() -> anyhow::Result<()> {
+async fn delete_policy_deletes_the_volumes_with_the_cluster() -> anyhow::Result<()> {
     let kvc = cluster("delete-delete", 3, "").await?;
     let patch = r#"{"spec":{"storage":{"onDelete":"Delete"}}}"#;
     kubectl_ok(&["-n", &kvc.namespace, "patch", "kvc", "kv", "--type=merge", "-p", patch], "").await?;
@@ -53,7 +53,7 @@ async fn set_on_delete(kvc: &Kvc, policy: &str, owners: &str) -> anyhow::Result<
 
 #[tokio::test]
 #[ignore = "needs a Kubernetes: make e2e"]
-async fn deleting_the_stateful_set_alone_keeps_the_volumes() -> anyhow::Result<()> {
+async fn deleting_only_the_stateful_set_retains_the_volumes() -> anyhow::Result<()> {
     let kvc = cluster("delete-workload", 3, "").await?;
     set_on_delete(&kvc, "Delete", "KeyValueCluster KeyValueCluster KeyValueCluster").await?;
     let () = workload::connect(&kvc.login(None).await?).await?.set("kept", "value").await?;
@@ -68,7 +68,7 @@ async fn deleting_the_stateful_set_alone_keeps_the_volumes() -> anyhow::Result<(
 
 #[tokio::test]
 #[ignore = "needs a Kubernetes: make e2e"]
-async fn deleted_with_retain_leaves_the_volumes() -> anyhow::Result<()> {
+async fn retain_policy_keeps_the_volumes_of_a_deleted_cluster() -> anyhow::Result<()> {
     let kvc = cluster("delete-retain", 3, "").await?;
     let mut connection = workload::connect(&kvc.login(None).await?).await?;
     let () = connection.set("kept", "value").await?;

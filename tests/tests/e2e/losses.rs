@@ -1,4 +1,5 @@
-//! Volume claims, pods and the resource itself are deleted by mistake: what is lost is said, and what can be kept is.
+//! Volume claims, pods and the resource itself are deleted by mistake. Lost data must be reported, and recoverable data
+//! preserved.
 
 use crate::harness::{LIMIT, clean_up, cluster, fresh_namespace, load, manifest};
 use annulus_operator::crd::KeyValueCluster;
@@ -14,10 +15,10 @@ async fn delete(kvc: &Kvc, what: &[&str]) -> anyhow::Result<()> {
 
 #[tokio::test]
 #[ignore = "needs a Kubernetes: make e2e"]
-async fn a_cluster_that_has_lost_all_volumes_says_so_until_that_is_confirmed() -> anyhow::Result<()> {
+async fn loss_of_all_volumes_is_reported_until_confirmed() -> anyhow::Result<()> {
     let kvc = cluster("lost-volumes", 3, "").await?;
     delete(&kvc, &["pvc,pod", "-l", "annulus.dev/cluster=kv"]).await?;
-    // While partitions are still given to the new nodes, it is `Rebalancing`.
+    // The phase is `Rebalancing` while partitions are still being assigned to the new nodes.
     let serves = |status: &annulus_operator::crd::KeyValueClusterStatus| {
         let nothing_else = status.waiting.len() == 1 && status.phase.as_deref() == Some("Degraded");
         status.ready_replicas == 3 && status.lost_data.is_some() && nothing_else
@@ -30,10 +31,10 @@ async fn a_cluster_that_has_lost_all_volumes_says_so_until_that_is_confirmed() -
     clean_up(&kvc).await
 }
 
-/// Volumes that stay when their claims are deleted.
+/// A spec whose volumes are retained when their claims are deleted.
 const RETAINED: &str = "replicas: 3\npartitions: 64\nstorage: {size: 1Gi, storageClassName: standard-retain}";
 
-/// Runs a command as the status has it.
+/// Runs the command that a status message contains between `before` and `after`.
 async fn run_as_told(said: &str, before: &str, after: &str) -> anyhow::Result<()> {
     let command = said.split_once(before).and_then(|(_, rest)| Some(rest.split_once(after)?.0));
     let command = command.with_context(|| format!("there is no command in: {said}"))?;
@@ -43,7 +44,7 @@ async fn run_as_told(said: &str, before: &str, after: &str) -> anyhow::Result<()
     Ok(())
 }
 
-/// A cluster with retained volumes, and what was written to it.
+/// Creates a cluster with retained volumes and writes to it. Returns the cluster and the ledger of the writes.
 async fn retained(namespace: &str) -> anyhow::Result<(Kvc, Ledger)> {
     fresh_namespace(namespace).await?;
     let kvc = Kvc::new(kube::Client::try_default().await?, namespace, "kv");
@@ -59,10 +60,10 @@ async fn verify_all(kvc: &Kvc, ledger: &Ledger) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The second time, there are volumes from in between, which are empty.
+/// After the second deletion, there are also empty volumes, which were created after the first.
 #[tokio::test]
 #[ignore = "needs a Kubernetes: make e2e"]
-async fn volumes_of_claims_that_were_deleted_twice_are_put_back_as_told() -> anyhow::Result<()> {
+async fn suggested_command_rebinds_volumes_after_claims_are_deleted_twice() -> anyhow::Result<()> {
     let (kvc, ledger) = retained("retained").await?;
     let told = |waiting: &String| waiting.contains("put these back with ");
     for _ in 0..2 {
@@ -93,7 +94,7 @@ async fn volumes_of_claims_that_were_deleted_twice_are_put_back_as_told() -> any
 
 #[tokio::test]
 #[ignore = "needs a Kubernetes: make e2e"]
-async fn a_namespace_that_was_deleted_comes_back_with_its_data_as_told() -> anyhow::Result<()> {
+async fn suggested_command_recovers_the_data_of_a_deleted_namespace() -> anyhow::Result<()> {
     let (kvc, ledger) = retained("deleted").await?;
     fresh_namespace("deleted").await?;
     kvc.apply(&manifest("kv", RETAINED)).await?;
@@ -101,7 +102,7 @@ async fn a_namespace_that_was_deleted_comes_back_with_its_data_as_told() -> anyh
     let left =
         empty.conditions.iter().find(|condition| condition.type_ == "VolumesLeft" && condition.status == "True");
     run_as_told(&left.context("nothing is told")?.message, ", run ", ", and apply the manifest again").await?;
-    // Kubernetes gives none of them to a claim that asks for more.
+    // Request a larger size, for which Kubernetes itself would bind none of the old volumes.
     kvc.apply(&manifest("kv", &RETAINED.replace("1Gi", "2Gi"))).await?;
     let is_back = |kvc: &KeyValueCluster| {
         let status = kvc.status.as_ref();
@@ -117,13 +118,13 @@ async fn a_namespace_that_was_deleted_comes_back_with_its_data_as_told() -> anyh
 
 #[tokio::test]
 #[ignore = "needs a Kubernetes: make e2e"]
-async fn nothing_is_lost_with_claims_that_are_deleted_while_pods_run() -> anyhow::Result<()> {
+async fn deleting_claims_of_running_pods_loses_no_data() -> anyhow::Result<()> {
     let kvc = cluster("deleted-claims", 3, "").await?;
     let (addresses, workload) = load(&kvc).await?;
     let ledger = workload.stop().await?;
     let before = kvc.ring().await?;
     delete(&kvc, &["pvc", "--all"]).await?;
-    // In time for whoever would restart a node: long before the next regular round.
+    // The warning must appear before an administrator might restart a node, long before the next periodic reconcile.
     let told = |waiting: &[String]| waiting.iter().any(|reason| reason.contains("do not restart"));
     kvc.until("told", Duration::from_secs(15), |kvc| {
         kvc.status.as_ref().is_some_and(|status| told(&status.waiting))
@@ -139,10 +140,10 @@ async fn nothing_is_lost_with_claims_that_are_deleted_while_pods_run() -> anyhow
 
 #[tokio::test]
 #[ignore = "needs a Kubernetes: make e2e"]
-async fn what_an_orphaned_cluster_has_left_is_taken_over() -> anyhow::Result<()> {
+async fn recreated_cluster_adopts_orphaned_objects() -> anyhow::Result<()> {
     fresh_namespace("orphaned").await?;
     let kvc = Kvc::new(kube::Client::try_default().await?, "orphaned", "kv");
-    // With the StatefulSet, the volumes would go.
+    // With this policy, the volumes are at risk when the old StatefulSet is deleted.
     let spec = "replicas: 3\npartitions: 64\nstorage: {size: 1Gi, onDelete: Delete}";
     let backup = "backup: {to: pvc://archive/kv, schedule: \"0 3 * * *\"}";
     let manifest = manifest("kv", &format!("{spec}\n{backup}"));

@@ -1,5 +1,5 @@
-//! End-to-end tests on a real Kubernetes with the operator installed. `make e2e` brings both up and runs these with
-//! `--ignored`; a plain `cargo test` passes them over, since there is nothing to run them on.
+//! End-to-end tests on a real Kubernetes with the operator installed. `make e2e` starts both and runs the tests with `--ignored`.
+//! A plain `cargo test` skips them, because it has no cluster.
 
 mod admission;
 mod adoption;

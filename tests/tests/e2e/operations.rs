@@ -1,7 +1,8 @@
-//! Everything that an operator does to a cluster, one thing after the other under one load: what it costs those who use
-//! the cluster meanwhile, while partitions move and while pods start and end. What only the latter costs on this machine is
-//! seen from another cluster that comes and goes beside it, and what the machine itself makes of less than a request from a
-//! write and a waking that are tried in the same moments.
+//! Runs all cluster operations in sequence under one workload, and measures their effect on request latency, both while
+//! partitions move and while pods start and stop.
+//!
+//! There are two baselines. A second cluster that is created and deleted shows the cost of only starting and stopping pods on
+//! this machine. A probe measures the machine's own sync and wake-up latencies at the same time.
 
 use crate::harness::{Failures, LIMIT, clean_up, cluster, load_of, verify};
 use crate::hosts;
@@ -16,17 +17,17 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-/// How long the cluster is watched while nothing is done to it: not much less than the shorter operations take, so that what
-/// happens to the machine once in a while happens then as well.
+/// How long the idle cluster is measured. This is close to the duration of the shorter operations, so that occasional noise on
+/// the machine affects both alike.
 const REST: Duration = Duration::from_secs(20);
-/// So much that what moves takes longer than the pods.
+/// Enough data that moving it takes longer than starting the pods.
 const SHAPE: Shape = Shape { writers: 8, keys: 20_000, value_bytes: 1_000 };
 const ZONES: &str = "zones: {topologyKey: topology.kubernetes.io/zone}\nreplaceAfter: 10s";
 
-/// How often it is looked whether partitions move.
+/// Interval between checks for moving partitions.
 const LOOK: Duration = Duration::from_millis(200);
 
-/// One operation, as it was seen from outside.
+/// The measurements of one operation.
 struct Row {
     what: &'static str,
     seconds: f64,
@@ -37,27 +38,27 @@ struct Row {
     moved: String,
 }
 
-/// What is looked at throughout.
+/// The sources of measurements.
 struct Observer {
     counters: Arc<Counters>,
     probe: Probe,
 }
 
-/// What requests took in some span of time.
+/// The request latencies in one period.
 #[derive(Default)]
 struct Span {
     all: Latencies,
-    /// While some partition had two lists.
+    /// While some partition was moving.
     moving: Latencies,
-    /// While none had.
+    /// While no partition was moving.
     still: Latencies,
-    /// What the machine made of the simplest things.
+    /// The machine's baseline latencies.
     machine: Measured,
 }
 
 #[tokio::test]
 #[ignore = "needs a Kubernetes: make e2e"]
-async fn every_operation_goes_on_under_load_without_a_failed_request() -> anyhow::Result<()> {
+async fn no_operation_fails_a_request_under_load() -> anyhow::Result<()> {
     let kvc = cluster("operations", 3, ZONES).await?;
     zones_are_kept_apart(&kvc).await?;
     let (addresses, workload) = load_of(&kvc, SHAPE).await?;
@@ -104,7 +105,7 @@ async fn every_operation_goes_on_under_load_without_a_failed_request() -> anyhow
     clean_up(&kvc).await
 }
 
-/// A host is lost with all that is on it, and its node is created on another. It comes back when all is measured.
+/// Measures the loss of a host, whose node is recreated on another. The host is started again after the measurement.
 async fn replaced(kvc: &Kvc, observer: &Observer) -> anyhow::Result<(Row, Span)> {
     let (host, lost) = hosts::most_crowded(kvc).await?;
     let before = kvc.ring().await?;
@@ -119,7 +120,7 @@ async fn replaced(kvc: &Kvc, observer: &Observer) -> anyhow::Result<(Row, Span)>
     Ok((row?, after?))
 }
 
-/// Does something to the cluster, or beside it.
+/// Measures an idle period, and then an operation.
 async fn watched(
     kvc: &Kvc,
     observer: &Observer,
@@ -149,8 +150,7 @@ async fn watched(
     })
 }
 
-/// A time in which nothing is done to the cluster. Looking on takes something of the machine, too, so it is looked as often
-/// as if something were.
+/// Measures an idle period. Polling also loads the machine, so the cluster is polled as often as during an operation.
 async fn rest(kvc: &Kvc, observer: &Observer) -> anyhow::Result<Span> {
     drop((observer.counters.take_latencies(), observer.probe.take()));
     let ends = Instant::now() + REST;
@@ -159,7 +159,7 @@ async fn rest(kvc: &Kvc, observer: &Observer) -> anyhow::Result<Span> {
 }
 
 impl Span {
-    /// Carries something out, and looks what requests take meanwhile.
+    /// Runs an operation, and measures the request latencies during it.
     async fn of(
         kvc: &Kvc,
         observer: &Observer,
@@ -175,7 +175,7 @@ impl Span {
         }
     }
 
-    /// Takes what was measured since the last time.
+    /// Adds the samples since the last call.
     fn take(&mut self, observer: &Observer, moves: bool) {
         let lately = observer.counters.take_latencies();
         self.machine.add(&observer.probe.take());
@@ -184,12 +184,12 @@ impl Span {
     }
 }
 
-/// Whether any partition has two lists now.
+/// Whether any partition is moving.
 async fn moves(kvc: &Kvc) -> anyhow::Result<bool> {
     Ok(kvc.ring().await?.partitions.iter().any(|placement| placement.pending.is_some()))
 }
 
-/// With as many zones as replicas, no two replicas of an item share a zone; with fewer, every zone has one.
+/// Checks that no two replicas of a key share a zone or, with fewer zones than replicas, that every zone has one.
 async fn zones_are_kept_apart(kvc: &Kvc) -> anyhow::Result<()> {
     let ring = kvc.ring().await?;
     let zone = |index| ring.member(index).and_then(|member| member.zone.clone());
@@ -204,7 +204,7 @@ async fn zones_are_kept_apart(kvc: &Kvc) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// With the 99th percentiles of each span, in milliseconds: what requests took, and what the machine did.
+/// Prints a table with the 99th percentiles of each period in milliseconds, for the requests and for the machine's baseline.
 fn print(rows: &[Row], after: &Span) {
     println!(
         "| operation | seconds | requests | tried again | failed | moved / min | p50 | p99 before | during | moving | still | after \

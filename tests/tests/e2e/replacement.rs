@@ -1,4 +1,4 @@
-//! A host that is gone for good, with the volume that was on it.
+//! A host is permanently lost, together with its volumes.
 
 use crate::harness::{Failures, LIMIT, clean_up, cluster, load, verify};
 use crate::hosts;
@@ -7,13 +7,13 @@ use std::time::Instant;
 
 #[tokio::test]
 #[ignore = "needs a Kubernetes: make e2e"]
-async fn a_node_whose_host_is_gone_is_made_anew_from_the_others() -> anyhow::Result<()> {
+async fn nodes_on_a_lost_host_are_rebuilt_from_the_other_replicas() -> anyhow::Result<()> {
     if !hosts::can_be_lost() {
         return Ok(());
     }
     let kvc = cluster("replacement", 4, "replaceAfter: 10s").await?;
-    // Four nodes on three hosts: with one of them go two nodes, and of some items two of the three replicas. The
-    // operator may be on it as well, and has to come back elsewhere first.
+    // With four nodes on three hosts, one host has two nodes, so some keys lose two of their three replicas. The operator may be
+    // on that host too, and must then be rescheduled first.
     let (host, lost) = hosts::most_crowded(&kvc).await?;
     ensure!(lost.len() == 2, "{host} has {lost:?}; pods are to be spread over hosts");
     let before = kvc.ring().await?;

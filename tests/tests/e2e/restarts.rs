@@ -1,4 +1,4 @@
-//! All nodes restart one after the other under load from many clients: connections end, and no reply is an error.
+//! A rolling restart under load from many clients: connections close, but no reply is an error.
 
 use crate::harness::{Failures, LIMIT, clean_up, cluster, load_of, verify};
 use annulus_tests::kvc::{Kvc, kubectl_ok};
@@ -9,15 +9,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
-/// Clients that set and get.
+/// The workload of `SET` and `GET`.
 const SHAPE: Shape = Shape { writers: 16, keys: 4_000, value_bytes: 200 };
-/// Clients that count, and how many counters each has.
+/// Number of clients that increment counters, and the number of counters of each.
 const COUNTING: usize = 8;
 const COUNTERS: usize = 500;
 
 #[tokio::test]
 #[ignore = "needs a Kubernetes: make e2e"]
-async fn no_reply_is_an_error_while_all_nodes_restart() -> anyhow::Result<()> {
+async fn rolling_restart_causes_no_error_replies() -> anyhow::Result<()> {
     let kvc = cluster("restarts", 3, "").await?;
     let (addresses, workload) = load_of(&kvc, SHAPE).await?;
     let (stop, mut counting) = (Arc::new(AtomicBool::new(false)), JoinSet::new());
@@ -39,7 +39,7 @@ async fn no_reply_is_an_error_while_all_nodes_restart() -> anyhow::Result<()> {
     clean_up(&kvc).await
 }
 
-/// Does something that replaces all pods, and waits until that is done.
+/// Applies a change that replaces all pods, and waits until they are replaced.
 pub async fn restarted(kvc: &Kvc, change: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
     let uids = async || anyhow::Ok(kvc.pods().await?.into_iter().map(|pod| pod.metadata.uid).collect::<Vec<_>>());
     let (before, began) = (uids().await?, Instant::now());
@@ -53,7 +53,7 @@ pub async fn restarted(kvc: &Kvc, change: impl Future<Output = anyhow::Result<()
     Ok(())
 }
 
-/// Counts on many keys of its own, of which none may go back.
+/// Increments the client's own counters, and checks that each keeps increasing.
 async fn count(
     address: String,
     client: usize,

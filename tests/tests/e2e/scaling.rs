@@ -1,4 +1,4 @@
-//! Scaling out and in, and changes of mind, under load.
+//! Scaling out and in under load, including a scale-out that is reversed.
 
 use crate::harness::{Failures, LIMIT, clean_up, cluster, load, verify};
 use annulus_tests::kvc::kubectl_ok;
@@ -7,11 +7,11 @@ use std::collections::BTreeSet;
 
 #[tokio::test]
 #[ignore = "needs a Kubernetes: make e2e"]
-async fn three_to_five_to_three_loses_nothing_and_moves_the_minimum() -> anyhow::Result<()> {
+async fn scaling_out_and_in_loses_nothing_and_moves_the_minimum() -> anyhow::Result<()> {
     let kvc = cluster("scale-out-in", 3, "").await?;
     let (addresses, workload) = load(&kvc).await?;
     let mut incarnations = BTreeSet::new();
-    // At last on a volume that was kept when its node had left.
+    // The last step reuses a volume that was retained when its node left.
     for to in [5, 3, 4] {
         kvc.scale(to).await?;
         let settled = kvc.settled(to, LIMIT).await?;
@@ -33,7 +33,7 @@ async fn three_to_five_to_three_loses_nothing_and_moves_the_minimum() -> anyhow:
 
 #[tokio::test]
 #[ignore = "needs a Kubernetes: make e2e"]
-async fn three_to_four_and_a_volume_deleted_on_scale_in() -> anyhow::Result<()> {
+async fn scale_in_with_delete_policy_deletes_the_volume() -> anyhow::Result<()> {
     let kvc = cluster("scale-by-one", 3, "").await?;
     kubectl_ok(
         &[
@@ -62,7 +62,7 @@ async fn three_to_four_and_a_volume_deleted_on_scale_in() -> anyhow::Result<()> 
 
 #[tokio::test]
 #[ignore = "needs a Kubernetes: make e2e"]
-async fn a_scale_out_is_reversed_while_it_fills() -> anyhow::Result<()> {
+async fn scale_out_can_be_reversed_during_the_rebalance() -> anyhow::Result<()> {
     let kvc = cluster("reverse", 3, "rebalance: {maxBytesPerSecond: 1048576}").await?;
     let (addresses, workload) = load(&kvc).await?;
     kvc.scale(5).await?;

@@ -1,4 +1,4 @@
-//! Applications that find the store on localhost, since their pods have a label.
+//! A pod label injects the sidecar, through which applications reach the store on localhost.
 
 use crate::harness::{LIMIT, clean_up, connect_once, fresh_namespace, manifest};
 use annulus_tests::kvc::{Kvc, kubectl, kubectl_ok};
@@ -6,10 +6,10 @@ use anyhow::{Context, bail, ensure};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-/// Where applications find the store, since they use the usual ports themselves.
+/// The sidecar's port. It is not the default, as if the applications used the default ports themselves.
 const PORT: u16 = 6380;
 
-/// A pod template with this label, whose container runs a shell as strictly as Kubernetes can ask for.
+/// Returns a pod template with the store label. Its container runs a shell under the strictest Pod Security Standard.
 fn template(store: &str, annotations: &str, restart: &str, script: &str) -> String {
     let script = serde_json::json!(script);
     format!(
@@ -35,12 +35,12 @@ fn job(name: &str, store: &str, annotations: &str, script: &str) -> String {
     format!("apiVersion: batch/v1\nkind: Job\nmetadata: {{name: {name}}}\nspec:\n  backoffLimit: 0\n  {template}")
 }
 
-/// A request of an application that knows nothing but localhost.
+/// Returns a shell command that sends a request to localhost.
 fn ask(request: &str) -> String {
     format!("printf '{request}\\r\\n' | nc 127.0.0.1 {PORT}")
 }
 
-/// The image of the applications.
+/// Builds and loads the applications' image.
 fn load_shell() -> anyhow::Result<()> {
     for script in ["../images/build.sh", "../images/load.sh"] {
         let output = Command::new(script).arg("shell").output()?;
@@ -49,7 +49,7 @@ fn load_shell() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Waits until a Job has ended well.
+/// Waits until a Job has succeeded.
 async fn completed(namespace: &str, job: &str) -> anyhow::Result<()> {
     let began = Instant::now();
     loop {
@@ -68,7 +68,7 @@ async fn completed(namespace: &str, job: &str) -> anyhow::Result<()> {
     }
 }
 
-/// How many operators there are.
+/// Scales the operator's Deployment, and waits for its pods.
 async fn scale_operator(replicas: u32) -> anyhow::Result<()> {
     let operator = ["-n", "annulus-system", "-l", "app.kubernetes.io/name=annulus-operator"];
     let replicas_flag = format!("--replicas={replicas}");
@@ -79,7 +79,7 @@ async fn scale_operator(replicas: u32) -> anyhow::Result<()> {
 
 #[tokio::test]
 #[ignore = "needs a Kubernetes: make e2e"]
-async fn a_label_brings_the_store_to_an_application_that_was_there_before() -> anyhow::Result<()> {
+async fn labelled_application_reaches_a_store_that_is_created_later() -> anyhow::Result<()> {
     load_shell()?;
     fresh_namespace("sidecar").await?;
     let kvc = Kvc::new(kube::Client::try_default().await?, "sidecar", "kv");
@@ -123,7 +123,7 @@ async fn a_label_brings_the_store_to_an_application_that_was_there_before() -> a
 
 #[tokio::test]
 #[ignore = "needs a Kubernetes: make e2e"]
-async fn a_service_account_logs_in_from_another_namespace_without_a_secret() -> anyhow::Result<()> {
+async fn service_account_authenticates_from_another_namespace_without_a_secret() -> anyhow::Result<()> {
     load_shell()?;
     fresh_namespace("sidecar-web").await?;
     fresh_namespace("sidecar-store").await?;

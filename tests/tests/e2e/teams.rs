@@ -1,12 +1,12 @@
-//! Two teams with a namespace each, and a cluster that lets in one of them: users are resources, and applications connect by their
-//! Secrets.
+//! Two teams have a namespace each, and a cluster admits only one of them. Users are `KeyValueUser` resources, and applications
+//! connect with their Secrets.
 
 use crate::harness::{LIMIT, clean_up, cluster, connect_once, fresh_namespace};
 use annulus_tests::kvc::{kubectl, kubectl_ok};
 use anyhow::{Context, ensure};
 use std::time::{Duration, Instant};
 
-/// A Service leads to any of three nodes. So many connections reach all of them.
+/// The Service picks one of three nodes for each connection. This many connections reach all of them.
 const CONNECTIONS: usize = 20;
 
 async fn apply(team: &str, rules: &str) -> anyhow::Result<()> {
@@ -23,13 +23,13 @@ async fn ready(team: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// What the application is given as its environment.
+/// Returns the URL that the application gets from its Secret.
 async fn redis_url(team: &str) -> anyhow::Result<String> {
     let path = "go-template={{.data.REDIS_URL | base64decode}}";
     kubectl_ok(&["-n", team, "get", "secret", "shop-kvuser", "-o", path], "").await
 }
 
-/// What a command is answered with on a connection of its own: an error, or nothing.
+/// Executes a command on a new connection. Returns its error, or an empty string.
 async fn refusal(url: &str, command: &str) -> anyhow::Result<String> {
     let client = redis::Client::open(url)?;
     let answer = async {
@@ -44,7 +44,7 @@ async fn refusal(url: &str, command: &str) -> anyhow::Result<String> {
     Ok(answer.await.err().map(|error| format!("{} {error}", error.code().unwrap_or_default())).unwrap_or_default())
 }
 
-/// Waits until all nodes answer like this.
+/// Waits until the replies of all nodes satisfy `expected`.
 async fn until(url: &str, command: &str, expected: impl Fn(&str) -> bool) -> anyhow::Result<()> {
     let (began, mut answers) = (Instant::now(), 0);
     while answers < CONNECTIONS {
@@ -59,7 +59,7 @@ async fn until(url: &str, command: &str, expected: impl Fn(&str) -> bool) -> any
 
 #[tokio::test]
 #[ignore = "needs a Kubernetes: make e2e"]
-async fn a_team_has_users_where_the_cluster_lets_it_in() -> anyhow::Result<()> {
+async fn users_work_only_in_namespaces_that_the_cluster_allows() -> anyhow::Result<()> {
     let kvc = cluster("teams", 3, "auth: {namespaces: [{name: team-a, keyPrefix: \"shop:\"}]}").await?;
     for team in ["team-a", "team-b"] {
         fresh_namespace(team).await?;

@@ -1,5 +1,5 @@
-//! Users from a Secret: nobody gets in without one, be it the operator's or declared by hand, and a Secret that is missing is
-//! named.
+//! Users from a Secret. Every client must authenticate, as the operator's user or a manually declared one, and the status names a
+//! missing Secret.
 
 use crate::harness::{LIMIT, clean_up, cluster, connect_once, fresh_namespace, manifest};
 use annulus_tests::kvc::{Kvc, kubectl_ok};
@@ -8,15 +8,15 @@ use redis::RedisError;
 use std::time::{Duration, Instant};
 
 const SECRET: &str = "kv-users";
-/// How soon a stall is to give its reason.
+/// Maximum time until the status explains a stall.
 const REASON_WITHIN: Duration = Duration::from_secs(10);
-/// How soon a Service is to lead to nodes that are ready.
+/// Maximum time until a Service routes to ready nodes.
 const SERVICE_WITHIN: Duration = Duration::from_secs(10);
 const USERS: &str = "user default off\nuser app on >swordfish ~app:* +@all\n";
 
 #[tokio::test]
 #[ignore = "needs a Kubernetes: make e2e"]
-async fn users_come_from_a_secret_and_a_missing_one_is_named() -> anyhow::Result<()> {
+async fn users_come_from_a_secret_and_a_missing_secret_is_reported() -> anyhow::Result<()> {
     fresh_namespace("users").await?;
     let kvc = Kvc::new(kube::Client::try_default().await?, "users", "kv");
     let spec = format!(
@@ -45,7 +45,7 @@ async fn users_come_from_a_secret_and_a_missing_one_is_named() -> anyhow::Result
 
 #[tokio::test]
 #[ignore = "needs a Kubernetes: make e2e"]
-async fn a_cluster_has_a_user_from_its_start_and_another_when_its_secret_is_deleted() -> anyhow::Result<()> {
+async fn default_user_gets_a_new_password_when_its_secret_is_deleted() -> anyhow::Result<()> {
     let kvc = cluster("user", 3, "").await?;
     ensure!(refusal(&kvc.address().await?, "", "SET a x").await?.contains("NOAUTH"), "a stranger may write");
     let first = kvc.login(None).await?;
@@ -64,7 +64,7 @@ async fn a_cluster_has_a_user_from_its_start_and_another_when_its_secret_is_dele
         tokio::time::sleep(Duration::from_millis(500)).await;
     };
     println!("another user after {:.1} s", began.elapsed().as_secs_f64());
-    // Each connection goes to a node by chance, so that all have to follow.
+    // Each connection goes to a random node, so this checks that all nodes have the new password.
     let mut in_force = 0;
     while in_force < 20 {
         let known = connected(&second, "").await.is_ok() && connected(&first, "").await.is_err();
@@ -79,7 +79,7 @@ async fn a_cluster_has_a_user_from_its_start_and_another_when_its_secret_is_dele
     clean_up(&kvc).await
 }
 
-/// What status says of the missing Secret, and how soon after the pods were there.
+/// Returns the status message about the missing Secret, and how long after the pods it appeared.
 async fn reason(kvc: &Kvc) -> anyhow::Result<(String, Duration)> {
     let deadline = Instant::now() + LIMIT;
     while !kvc.pods().await.is_ok_and(|pods| !pods.is_empty()) {
@@ -113,7 +113,7 @@ async fn connected(address: &str, user: &str) -> Result<redis::aio::MultiplexedC
     }
 }
 
-/// The error that a command is answered with, or the attempt to connect for it.
+/// Returns the error from connecting or from executing the command, and fails if there is none.
 async fn refusal(address: &str, user: &str, command: &str) -> anyhow::Result<String> {
     let mut words = command.split(' ');
     let mut cmd = redis::cmd(words.next().context("no command")?);

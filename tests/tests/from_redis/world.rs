@@ -1,4 +1,4 @@
-//! Clients that change a source, the program that copies it, and what both sides hold in the end.
+//! Helpers for the migration tests: clients that modify the source, the copy process, and a comparison of both sides.
 
 use annulus_tests::kvc::sibling_binary;
 use annulus_tests::redis_server::RedisServer;
@@ -16,14 +16,14 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// How long anything may take here.
+/// Timeout for every wait.
 const LIMIT: Duration = Duration::from_secs(600);
-/// Clients write keys that expire sooner, and others that do much later.
+/// The clients' keys expire either sooner than this, or much later.
 const SOON_MS: i64 = 60_000;
 /// Databases that hold keys.
 const DATABASES: [u8; 2] = [0, 3];
 
-/// Writes keys of all types, so many in all.
+/// Writes `keys` keys of all types.
 pub fn fill(connection: &mut Connection, keys: u32) -> anyhow::Result<()> {
     for start in (0..keys).step_by(1000) {
         let mut commands = pipe();
@@ -50,7 +50,7 @@ fn name(number: u32) -> String {
     format!("{kind}:{number}")
 }
 
-/// Adds a change of one of so many keys, or of a new one.
+/// Appends a random command that modifies one of `keys` existing keys, or a new one.
 fn change(random: &mut StdRng, keys: u32, commands: &mut Pipeline) {
     let number = random.random_range(0..keys + keys / 10);
     let (key, value) = (name(number), random.random_range(0..100_u32));
@@ -76,7 +76,7 @@ fn change(random: &mut StdRng, keys: u32, commands: &mut Pipeline) {
     .ignore();
 }
 
-/// Clients that change so many keys in a second.
+/// Clients that modify keys at a fixed rate.
 pub struct Clients {
     stop: Arc<AtomicBool>,
     thread: JoinHandle<anyhow::Result<()>>,
@@ -102,7 +102,7 @@ impl Clients {
                 let database = if random.random_ratio(1, 10) { DATABASES[1] } else { DATABASES[0] };
                 commands.cmd("SELECT").arg(database).ignore();
                 (0..count).for_each(|_| change(&mut random, keys, &mut commands));
-                // Some find no key, or one of another type.
+                // Some commands find no key, or a key of another type.
                 commands.ignore_errors();
                 if commands.query::<Value>(open).is_err() {
                     connection = None;
@@ -121,7 +121,7 @@ impl Clients {
     }
 }
 
-/// A client that measures how soon a server answers.
+/// A client that measures a server's latency.
 pub struct Probe {
     stop: Arc<AtomicBool>,
     thread: JoinHandle<anyhow::Result<Vec<Duration>>>,
@@ -145,7 +145,7 @@ impl Probe {
         Self { stop, thread }
     }
 
-    /// Ends it after so many seconds more, and says what it has measured.
+    /// Stops the probe after `seconds` more seconds, and returns its latency percentiles.
     pub fn after(self, seconds: u64) -> anyhow::Result<String> {
         std::thread::sleep(Duration::from_secs(seconds));
         self.stop.store(true, Relaxed);
@@ -156,7 +156,7 @@ impl Probe {
     }
 }
 
-/// The program that copies.
+/// A running `annulus-node copy`.
 pub struct Copying {
     process: Child,
     http: u16,
@@ -178,7 +178,7 @@ impl Copying {
         Ok(Self { process, http })
     }
 
-    /// What it says of itself; `None`: it does not listen yet.
+    /// Returns its progress report, or `None` if it is not listening yet.
     pub fn progress(&self) -> Option<serde_json::Value> {
         let mut stream = TcpStream::connect(("127.0.0.1", self.http)).ok()?;
         stream.write_all(b"GET /progress HTTP/1.0\r\n\r\n").ok()?;
@@ -187,7 +187,7 @@ impl Copying {
         serde_json::from_str(answer.split_once("\r\n\r\n")?.1).ok()
     }
 
-    /// Waits until it says one of these.
+    /// Waits until its progress message contains one of the `|`-separated phrases.
     pub fn wait_for(&mut self, words: &str) -> anyhow::Result<()> {
         let until = Instant::now() + LIMIT;
         loop {
@@ -215,7 +215,7 @@ impl Copying {
     }
 }
 
-/// Ends a copy as a person does, and returns how long that took.
+/// Triggers the cutover as an administrator would, and returns how long it took.
 pub fn switch(source: &RedisServer, copying: Copying) -> anyhow::Result<Duration> {
     let since = Instant::now();
     cmd("SET").arg(&["annulus:switch", "1"]).exec(&mut source.connect()?)?;
@@ -225,10 +225,11 @@ pub fn switch(source: &RedisServer, copying: Copying) -> anyhow::Result<Duration
     Ok(took)
 }
 
-/// A key's type and whether it expires, with a hash of what it holds.
+/// For each key: its type, whether it expires, and a hash of its value.
 type Content = BTreeMap<String, (String, bool, u64)>;
 
-/// What all keys hold, whatever a server keeps them as. Those that expire soon are left out, since they may have done so at one side only.
+/// Returns the contents of all keys, independent of their encoding. Keys that expire soon are omitted, because they may have
+/// expired on only one side.
 pub fn content(connection: &mut Connection) -> anyhow::Result<Content> {
     let mut content = Content::new();
     for database in DATABASES {
@@ -273,7 +274,7 @@ fn read(
             "hash" => reads.cmd("HGETALL").arg(key),
             "zset" => reads.cmd("ZRANGE").arg(key).arg(&["0", "-1", "WITHSCORES"]),
             "stream" => reads.cmd("XRANGE").arg(key).arg(&["-", "+"]),
-            // It has expired just now.
+            // The key has just expired.
             _ => reads.cmd("PING"),
         };
     }
@@ -301,7 +302,7 @@ fn hash(kind: &str, value: Value) -> u64 {
     hasher.finish()
 }
 
-/// Fails unless both hold the same. Returns how many keys there are.
+/// Fails unless both sides have the same data. Returns the number of keys.
 pub fn compare(source: &mut Connection, target: &mut Connection) -> anyhow::Result<usize> {
     let (wanted, found) = (content(source)?, content(target)?);
     let keys: BTreeSet<_> = wanted.keys().chain(found.keys()).collect();

@@ -1,4 +1,4 @@
-//! Nodes that stop, die or say nothing, and the store as a whole: what an application notices behind its sidecar.
+//! What an application behind its sidecar sees when nodes stop, crash or hang, or the whole store is down.
 
 use super::{LIMIT, Sidecar, eventually, place_of, ring_and_sidecar};
 use annulus_tests::ring::{Ring, signal};
@@ -10,9 +10,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-/// A request waits for a store that is not there yet, and is told in time when it does not come.
+/// A request waits for an unavailable store, and gets an error after a timeout.
 #[test]
-fn without_a_store_a_request_gets_an_error_that_says_why() -> anyhow::Result<()> {
+fn request_gets_a_descriptive_error_when_the_store_is_down() -> anyhow::Result<()> {
     let (_users, mut ring, sidecar) = ring_and_sidecar()?;
     ring.stop()?;
     let mut connection = sidecar.connect_raw()?;
@@ -30,9 +30,9 @@ fn without_a_store_a_request_gets_an_error_that_says_why() -> anyhow::Result<()>
     sidecar.tells("annulus_sidecar_connections_failed_total 1")
 }
 
-/// Nodes that let nobody in are asked by one connection for all, ever less often.
+/// While the nodes reject connections, one connection attempt at a time is made for all clients, with backoff.
 #[test]
-fn an_outage_is_not_made_worse_by_many_who_wait() -> anyhow::Result<()> {
+fn waiting_clients_share_connection_attempts_during_an_outage() -> anyhow::Result<()> {
     const CLIENTS: usize = 20;
     let (_users, mut ring, sidecar) = ring_and_sidecar()?;
     let addresses: Vec<String> = (0..3).map(|node| ring.address(node)).collect();
@@ -61,7 +61,7 @@ fn an_outage_is_not_made_worse_by_many_who_wait() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Connections that lead to all nodes, with the number of each one's.
+/// Opens connections that together reach all nodes, and returns each with the number of its node.
 fn connections_to_all(sidecar: &Sidecar) -> anyhow::Result<Vec<(u16, redis::Connection)>> {
     let connect = |_| {
         let mut connection = sidecar.connect()?;
@@ -73,13 +73,13 @@ fn connections_to_all(sidecar: &Sidecar) -> anyhow::Result<Vec<(u16, redis::Conn
     Ok(connections)
 }
 
-/// Whether a connection can be used. Any node can answer this, whatever others do.
+/// Checks that a connection works. Any node can reply to `ECHO`, regardless of the other nodes.
 fn echoes((node, connection): &mut (u16, redis::Connection)) -> anyhow::Result<()> {
     redis::cmd("ECHO").arg("a").exec(connection).with_context(|| format!("the connection to node {node}"))
 }
 
 #[test]
-fn who_was_idle_does_not_notice_that_a_node_was_killed() -> anyhow::Result<()> {
+fn idle_clients_do_not_notice_a_node_crash() -> anyhow::Result<()> {
     let (_users, ring, sidecar) = ring_and_sidecar()?;
     let mut connections = connections_to_all(&sidecar)?;
     signal(ring.pid_of(1)?, Signal::SIGKILL)?;
@@ -87,7 +87,7 @@ fn who_was_idle_does_not_notice_that_a_node_was_killed() -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_node_that_says_nothing_is_left() -> anyhow::Result<()> {
+fn sidecar_fails_over_from_an_unresponsive_node() -> anyhow::Result<()> {
     let (_users, ring, sidecar) = ring_and_sidecar()?;
     let mut connections = connections_to_all(&sidecar)?;
     let paused = ring.pid_of(1)?;
@@ -97,9 +97,9 @@ fn a_node_that_says_nothing_is_left() -> anyhow::Result<()> {
     answered
 }
 
-/// The node that stops has read them all, and has answered none.
+/// The stopping node has read all the requests, and has replied to none.
 #[test]
-fn a_long_pipeline_behind_one_who_waits_goes_on_at_another_node() -> anyhow::Result<()> {
+fn pipeline_behind_a_blocking_command_continues_on_another_node() -> anyhow::Result<()> {
     const REQUESTS: usize = 10_000;
     let (_users, ring, sidecar) = ring_and_sidecar()?;
     let mut connection = sidecar.connect()?;
@@ -121,14 +121,14 @@ fn a_long_pipeline_behind_one_who_waits_goes_on_at_another_node() -> anyhow::Res
     Ok(())
 }
 
-/// How many clients count at once, each on a connection of its own.
+/// Number of concurrent clients that increment counters, each on its own connection.
 const COUNTERS: usize = 8;
 
-/// Clients count, each on one connection that it never opens again. Another node goes on where one stops, and sends what that has not
-/// answered once. A node that passed a request on to the one that stopped may answer that it does not know what came of it: 5 of
-/// 577 times in one run.
+/// Each client increments a counter over one connection, which it never reopens. When a node stops, the sidecar fails over and
+/// sends the unanswered requests to another node exactly once. A node that had forwarded a request to the stopping node may
+/// report an unknown outcome (5 of 577 times in one run).
 #[test]
-fn connections_outlive_the_restart_of_every_node_and_no_request_is_sent_twice() -> anyhow::Result<()> {
+fn connections_outlive_a_rolling_restart_without_duplicate_requests() -> anyhow::Result<()> {
     let (_users, ring, sidecar) = ring_and_sidecar()?;
     let ends = AtomicBool::new(false);
     let count = |client: usize| -> anyhow::Result<(i64, usize)> {
@@ -162,7 +162,7 @@ fn connections_outlive_the_restart_of_every_node_and_no_request_is_sent_twice() 
     })
 }
 
-/// Stops a node in order, and waits until the supervisor has started it again and it serves.
+/// Stops a node gracefully, and waits until the supervisor has restarted it and it is serving.
 fn restart(ring: &Ring, node: usize) -> anyhow::Result<()> {
     std::thread::sleep(Duration::from_secs(1));
     let before = ring.pid_of(node)?;
