@@ -7,8 +7,8 @@ use anyhow::{anyhow, ensure};
 use nix::sys::signal::Signal;
 use rand::seq::index::sample;
 use redis::{Commands, Connection, cmd, pipe};
-use std::sync::Barrier;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
+use std::sync::{Barrier, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 const NODES: u16 = 3;
@@ -16,6 +16,13 @@ const ACCOUNTS: usize = 8;
 const BALANCE: i64 = 1000;
 const TRANSFER: &str = "redis.call('DECRBY', KEYS[1], ARGV[1]) redis.call('INCRBY', KEYS[2], ARGV[1])";
 const INCREMENT_ALL: &str = "for _, key in ipairs(KEYS) do redis.call('INCR', key) end return 1";
+
+/// Makes the tests of this file run one at a time. Unlike other tests, each saturates the CPU. With several at once, a node may not be
+/// scheduled for a second, so that its peers consider it down and correctly fail its transactions with `UNCERTAIN`.
+fn take_turn() -> MutexGuard<'static, ()> {
+    static TURN: Mutex<()> = Mutex::new(());
+    TURN.lock().unwrap_or_else(PoisonError::into_inner)
+}
 
 fn start() -> anyhow::Result<(Ring, Connection)> {
     let ring = Ring::start(&["--nodes", &NODES.to_string(), "--partitions", "64"])?;
@@ -107,6 +114,7 @@ fn check_total(connection: &mut Connection, accounts: &[String]) -> anyhow::Resu
 
 #[test]
 fn only_one_of_two_watching_clients_gets_the_last_item() -> anyhow::Result<()> {
+    let _turn = take_turn();
     let (ring, mut connection) = start()?;
     for round in 0..20 {
         let (stock, orders) = (format!("stock:{round}"), format!("orders:{round}"));
@@ -128,6 +136,7 @@ fn only_one_of_two_watching_clients_gets_the_last_item() -> anyhow::Result<()> {
 
 #[test]
 fn transfers_with_watch_preserve_the_total() -> anyhow::Result<()> {
+    let _turn = take_turn();
     let (ring, mut connection) = start()?;
     let accounts = names("account", ACCOUNTS);
     set_each(&mut connection, &accounts, BALANCE)?;
@@ -146,6 +155,7 @@ fn transfers_with_watch_preserve_the_total() -> anyhow::Result<()> {
 
 #[test]
 fn a_transaction_that_reads_never_sees_a_partial_transfer() -> anyhow::Result<()> {
+    let _turn = take_turn();
     let (ring, mut connection) = start()?;
     let accounts = names("account", ACCOUNTS);
     set_each(&mut connection, &accounts, BALANCE)?;
@@ -161,6 +171,7 @@ fn a_transaction_that_reads_never_sees_a_partial_transfer() -> anyhow::Result<()
 
 #[test]
 fn scripts_that_increment_the_same_keys_in_opposite_orders_both_succeed() -> anyhow::Result<()> {
+    let _turn = take_turn();
     let (ring, mut connection) = start()?;
     for round in 0..5 {
         let keys = names(&format!("counter:{round}"), 100);
@@ -177,6 +188,7 @@ fn scripts_that_increment_the_same_keys_in_opposite_orders_both_succeed() -> any
 
 #[test]
 fn a_script_succeeds_although_a_key_expires_while_it_is_stored() -> anyhow::Result<()> {
+    let _turn = take_turn();
     let (_ring, mut connection) = start()?;
     for lifetime_ms in [25, 50, 100, 200, 400] {
         let (others, short) = (names(&format!("other:{lifetime_ms}"), 300), format!("short:{lifetime_ms}"));
@@ -194,6 +206,7 @@ fn scan_in_a_script_returns_about_count_keys() -> anyhow::Result<()> {
         local page, lifetimes = redis.call('SCAN', 0, 'COUNT', 100), {}
         for index, key in ipairs(page[2]) do lifetimes[index] = redis.call('TTL', key) end
         return {page[1], lifetimes}";
+    let _turn = take_turn();
     let (_ring, mut connection) = start()?;
     set_each(&mut connection, &names("key", 20_000), 1)?;
     let (cursor, lifetimes): (u64, Vec<i64>) = eval(SCRIPT, &[]).query(&mut connection)?;
@@ -209,6 +222,7 @@ fn a_script_deletes_thousands_of_keys_at_once() -> anyhow::Result<()> {
         local deleted = 0
         for _, key in ipairs(KEYS) do deleted = deleted + redis.call('DEL', key) end
         return deleted";
+    let _turn = take_turn();
     let (ring, mut connection) = start()?;
     let keys = names("cached", 3000);
     set_each(&mut connection, &keys, 1)?;
@@ -227,6 +241,7 @@ fn a_script_deletes_thousands_of_keys_at_once() -> anyhow::Result<()> {
 /// Models a large pipeline of redis-py, which uses `MULTI` by default.
 #[test]
 fn exec_without_watch_succeeds_beyond_the_limits_of_a_transaction() -> anyhow::Result<()> {
+    let _turn = take_turn();
     let (_ring, mut connection) = start()?;
     let (keys, value) = (names("large", 40), vec![b'x'; 512 << 10]);
     let mut writes = pipe();
@@ -242,6 +257,7 @@ fn exec_without_watch_succeeds_beyond_the_limits_of_a_transaction() -> anyhow::R
 #[test]
 fn a_backup_during_transfers_restores_to_the_right_total() -> anyhow::Result<()> {
     const JOBS: usize = 20;
+    let _turn = take_turn();
     let (ring, mut connection) = start()?;
     let folder = tempfile::tempdir()?;
     let url = format!("file://{}", folder.path().display());
