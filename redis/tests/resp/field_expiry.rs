@@ -81,7 +81,7 @@ const COMMANDS: &[&str] = &[
     "HGET @ a",
     "HMGET @ a b",
     "HGETALL @",
-    "H@S @",
+    "HKEYS @",
     "HVALS @",
     "HLEN @",
     "HEXISTS @ a",
