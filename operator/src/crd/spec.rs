@@ -21,7 +21,7 @@ use std::collections::BTreeMap;
     status = "KeyValueClusterStatus",
     derive = "PartialEq",
     derive = "Default",
-    doc = "A peer-to-peer, always-writable key-value store that speaks Redis.",
+    doc = "A leaderless, disk-backed, Redis-compatible key-value store.",
     scale(
         spec_replicas_path = ".spec.replicas",
         status_replicas_path = ".status.replicas",

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
     status = "KeyValueUserStatus",
     derive = "PartialEq",
     derive = "Default",
-    doc = "A user of a KeyValueCluster. Applications connect by what is in its Secret, `NAME-kvuser`.",
+    doc = "A user of a KeyValueCluster. Its connection details are in the Secret `NAME-kvuser`.",
     printcolumn(name = "Cluster", type_ = "string", json_path = ".spec.cluster.name"),
     printcolumn(
         name = "Ready",
