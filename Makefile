@@ -241,19 +241,10 @@ crds: ## Write the CRDs of the chart, to which crds/ has links, from the operato
 		{ print > ("charts/annulus/files/" kind ".annulus.dev.yaml") }'
 
 .PHONY: bench
-bench: ## Figures beside Redis Cluster and etcd, and of moves beside their limit, all in one run
+bench: ## All figures of docs/performance.md, in one run of about an hour. Needs root
 	$(BENCH_TOOLS)
 	$(BUILD) --profile fast --bin annulus-node --bin annulus-bench
-	cargo run --release --locked -q -p dynamo --example claim
-	'$(CARGO_TARGET_DIR)/fast/annulus-bench' compare --svg docs/performance.svg
-	'$(CARGO_TARGET_DIR)/fast/annulus-bench' commands
-	'$(CARGO_TARGET_DIR)/fast/annulus-bench' queues
-	'$(CARGO_TARGET_DIR)/fast/annulus-bench' transactions
-	'$(CARGO_TARGET_DIR)/fast/annulus-bench' isolation
-	'$(CARGO_TARGET_DIR)/fast/annulus-bench' moves
-	'$(CARGO_TARGET_DIR)/fast/annulus-bench' sessions --svg docs/sessions.svg
-	'$(CARGO_TARGET_DIR)/fast/annulus-bench' large
-	'$(CARGO_TARGET_DIR)/fast/annulus-bench' large --scale
+	bench/run.sh '$(CARGO_TARGET_DIR)/fast/annulus-bench'
 
 # The load that is profiled, by its name in `make bench`: make profile LOAD="get ×16"
 LOAD ?= put

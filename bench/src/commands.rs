@@ -3,7 +3,7 @@
 use crate::process::processor_time;
 use crate::report::median;
 use crate::ring::Ring;
-use crate::systems::{Process, node_program};
+use crate::systems::{Process, connect, is_installed, node_program};
 use anyhow::{Context, ensure};
 use std::any::Any;
 use std::path::{Path, PathBuf};
@@ -129,18 +129,17 @@ impl Load {
 
 impl Arguments {
     fn start_all(&self, directory: &Path) -> anyhow::Result<Vec<Servers>> {
-        let can_run = |program: &Path| Command::new(program).arg("--version").output().is_ok();
         let mut systems = vec![Servers::annulus("Annulus", &node_program()?, directory, PORT)?];
         let next_port = |systems: &[Servers]| systems.last().map_or(PORT, |last| last.port + 10);
         for program in &self.baseline {
             let name = program.file_name().unwrap_or_default().to_string_lossy();
             systems.push(Servers::annulus(&name, program, directory, next_port(&systems))?);
         }
-        if can_run(&self.kvrocks) {
+        if is_installed(&self.kvrocks) {
             let options = ["--rocksdb.write_options.sync", "yes"];
             systems.push(Servers::replicated("Kvrocks", &self.kvrocks, &options, directory, next_port(&systems))?);
         }
-        if can_run(&self.redis) {
+        if is_installed(&self.redis) {
             let options = ["--appendonly", "yes", "--appendfsync", "always", "--save", ""];
             systems.push(Servers::replicated("Redis", &self.redis, &options, directory, next_port(&systems))?);
         }
@@ -149,7 +148,7 @@ impl Arguments {
 
     /// Creates the keys that are read, and increments counters, so that the hash slots of Annulus have elected their leaders.
     fn fill(&self, system: &Servers) -> anyhow::Result<()> {
-        let mut connection = connect(system.port)?;
+        let mut connection = connect(&address(system.port))?;
         let (numbers, value): (Vec<u32>, _) = ((0..self.keys).collect(), value());
         for numbers in numbers.chunks(500) {
             let pairs: Vec<_> = numbers.iter().map(|number| (format!("key:{number:012}"), &value)).collect();
@@ -221,7 +220,8 @@ impl Servers {
         }
         for (process, own_port) in processes.iter_mut().zip(port..) {
             process.until_ready(name, || {
-                let info: String = redis::cmd("INFO").arg("replication").query(&mut connect(own_port)?)?;
+                let info: String =
+                    redis::cmd("INFO").arg("replication").query(&mut connect(&address(own_port))?)?;
                 let is_linked = info.contains("master_link_status:up") || info.contains("connected_slaves:2");
                 ensure!(is_linked, "the replicas are not connected");
                 Ok(())
@@ -232,6 +232,6 @@ impl Servers {
     }
 }
 
-fn connect(port: u16) -> anyhow::Result<redis::Connection> {
-    Ok(redis::Client::open(format!("redis://127.0.0.1:{port}"))?.get_connection()?)
+fn address(port: u16) -> String {
+    format!("127.0.0.1:{port}")
 }

@@ -40,10 +40,10 @@ pub struct Arguments {
     #[arg(long, default_value_t = 1000)]
     value_bytes: usize,
     /// Seconds measured of each load on each system in each round.
-    #[arg(long, default_value_t = 5.0)]
+    #[arg(long, default_value_t = 3.0)]
     seconds: f64,
-    /// Rounds; in each, every system has its turn with a load before the next load.
-    #[arg(long, default_value_t = 2)]
+    /// Number of turns of each system with each load. The turn with the median rate is reported.
+    #[arg(long, default_value_t = 3)]
     rounds: usize,
     /// Loads to run, by name; all if absent.
     #[arg(long, value_delimiter = ',')]
@@ -236,9 +236,9 @@ async fn in_turns(
     rounds: usize,
     rows: &mut Vec<Row>,
 ) -> anyhow::Result<()> {
-    let mut outcomes: Vec<Option<Outcome>> = vec![None; systems.len()];
+    let mut outcomes: Vec<Vec<Outcome>> = vec![Vec::new(); systems.len()];
     for _ in 0..rounds {
-        for (system, sum) in systems.iter().zip(&mut outcomes) {
+        for (system, outcomes) in systems.iter().zip(&mut outcomes) {
             // etcd has no pipelining, and no scripts; reads wait for nothing, and batches take their WAIT along anyway.
             let same = system.name == systems::REDIS_ALONG && (load.mix == Mix::Get || load.pipelined > 1);
             let other = system.name == SINGLE && load.mix != Mix::Get;
@@ -247,15 +247,11 @@ async fn in_turns(
             if same || other || not_here || (by_any_node && load.mix.is_of_steps()) {
                 continue;
             }
-            let outcome = load::run(system, keys, load, size).await?;
-            match sum {
-                Some(sum) => sum.add(outcome)?,
-                None => *sum = Some(outcome),
-            }
+            outcomes.push(load::run(system, keys, load, size).await?);
         }
     }
-    for (system, outcome) in systems.iter().zip(outcomes) {
-        if let Some(outcome) = outcome {
+    for (system, outcomes) in systems.iter().zip(outcomes) {
+        if let Some(outcome) = Outcome::median(outcomes) {
             report::progress(system.name, load, &outcome);
             rows.push(Row { system: system.name, load, outcome });
         }

@@ -2,6 +2,7 @@
 
 use crate::keys::KeySpace;
 use crate::load;
+use crate::report::median;
 use crate::systems::{self, Annulus, RespTarget, Sync, System, Target};
 use anyhow::{Context, bail, ensure};
 use redis::{Connection, cmd};
@@ -39,8 +40,8 @@ pub struct Arguments {
     /// Keys that `FLUSHDB` deletes.
     #[arg(long, default_value_t = 100_000)]
     keys: usize,
-    /// How often all is done; the systems take turns.
-    #[arg(long, default_value_t = 2)]
+    /// Number of turns of each system. The median is reported.
+    #[arg(long, default_value_t = 3)]
     rounds: u32,
 }
 
@@ -61,15 +62,19 @@ pub async fn run(arguments: &Arguments) -> anyhow::Result<()> {
         format!("a job of one of {} consumers", arguments.consumers),
         format!("flush {} keys", arguments.keys)
     );
+    let mut turns = [Vec::new(), Vec::new()];
     for round in 0..arguments.rounds {
-        for system in &systems {
+        for (system, turns) in systems.iter().zip(&mut turns) {
             let Target::Resp(target) = &system.target else { bail!("{} does not speak Redis", system.name) };
             let jobs = waiting_workers(target, 2 * round, arguments)?;
             let job = one_of_many(target, 2 * round + 1, arguments.consumers)?;
-            let flush = flush(system, target, &keys).await?;
-            let [jobs, job, flush] = [jobs, job, flush].map(|time| time.as_secs_f64());
-            println!("{:<14} {jobs:>22.2} s {:>31.2} ms {flush:>18.2} s", system.name, job * 1000.0);
+            turns.push([jobs, job, flush(system, target, &keys).await?]);
         }
+    }
+    for (system, turns) in systems.iter().zip(turns) {
+        let [jobs, job, flush] =
+            [0, 1, 2].map(|at| median(turns.iter().map(|turn| turn[at].as_secs_f64()).collect()));
+        println!("{:<14} {jobs:>22.2} s {:>31.2} ms {flush:>18.2} s", system.name, job * 1000.0);
     }
     Ok(())
 }

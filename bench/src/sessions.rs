@@ -23,7 +23,7 @@ const SAMPLES_PER_EXPIRY: usize = 24;
 #[derive(clap::Args)]
 pub struct Arguments {
     /// Duration of the run, in seconds.
-    #[arg(long, default_value_t = 1200)]
+    #[arg(long, default_value_t = 600)]
     seconds: u64,
     /// Expiry of each key, in seconds.
     #[arg(long, default_value_t = 120)]

@@ -1,6 +1,7 @@
 //! Plain clients in a closed loop, each on a thread of its own.
 
 use crate::keys::KeySpace;
+use crate::systems::connect;
 use anyhow::{Context, ensure};
 use hdrhistogram::Histogram;
 use rand::rngs::SmallRng;
@@ -9,8 +10,9 @@ use std::time::Instant;
 
 pub const VALUE_BYTES: usize = 500;
 const LOADERS: u32 = 8;
-const PIPELINE: usize = 64;
-/// A pipeline may time out on a busy machine, which should not end a long load.
+/// Keys in one `MSET`.
+const LOAD_BATCH: usize = 128;
+/// A request may time out on a busy machine, which should not end a long load.
 const LOAD_ATTEMPTS: u32 = 5;
 
 /// Clients that send one command at a time, each for a random key.
@@ -43,23 +45,19 @@ impl Outcome {
     }
 }
 
-pub fn connect(address: &str) -> anyhow::Result<redis::Connection> {
-    Ok(redis::Client::open(format!("redis://{address}"))?.get_connection()?)
-}
-
 /// Writes every key once, with values that do not compress.
 pub fn fill(address: &str, keys: u32) -> anyhow::Result<()> {
     let fill = |loader: u32| {
         let (mut connection, mut random) = (connect(address)?, SmallRng::seed_from_u64(loader.into()));
         let (mut keys, mut value) = ((loader..keys).step_by(LOADERS as usize).peekable(), [0; VALUE_BYTES]);
         while keys.peek().is_some() {
-            let mut pipeline = redis::pipe();
-            for key in keys.by_ref().take(PIPELINE) {
+            let mut mset = redis::cmd("MSET");
+            for key in keys.by_ref().take(LOAD_BATCH) {
                 random.fill_bytes(&mut value);
-                pipeline.set(KeySpace::key(key), &value[..]).ignore();
+                mset.arg(KeySpace::key(key)).arg(&value[..]);
             }
             for attempts_left in (0..LOAD_ATTEMPTS).rev() {
-                match pipeline.exec(&mut connection) {
+                match mset.exec(&mut connection) {
                     Ok(()) => break,
                     Err(error) if attempts_left > 0 => {
                         eprintln!("loading, to be retried: {:.200}", error.to_string())

@@ -7,7 +7,7 @@ use crate::keys::KeySpace;
 use crate::process::{processor_time, until_idle};
 use crate::report::median;
 use crate::ring::Ring;
-use crate::systems::{Process, node_program};
+use crate::systems::{Process, connect, is_installed, node_program};
 use anyhow::{Context, ensure};
 use clients::{Load, Outcome, VALUE_BYTES};
 use host::{Disk, Host};
@@ -71,8 +71,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
         return scale(arguments);
     }
     ensure!(!arguments.keep.as_deref().is_some_and(Path::exists), "the directory of --keep exists; delete it");
-    let has_kvrocks = Command::new(&arguments.kvrocks).arg("--version").output().is_ok();
-    let systems = [System::Annulus].into_iter().chain(has_kvrocks.then_some(System::Kvrocks));
+    let systems = [System::Annulus].into_iter().chain(is_installed(&arguments.kvrocks).then_some(System::Kvrocks));
     let mut columns = Vec::new();
     for system in systems {
         let place = tempfile::tempdir().context("creating a directory for the data")?;
@@ -96,7 +95,7 @@ impl Server<'_> {
             figures.push((name, figure));
         };
         let [reads, writes] = [false, true].map(|writes| Load { clients: CLIENTS, keys, writes });
-        // Kvrocks syncs each command of a pipeline separately, so it is loaded without syncs.
+        // Kvrocks is loaded without syncs, to save time.
         let (mut server, began) = (self.start(Disk::Local, false)?, Instant::now());
         clients::fill(&address(0), keys)?;
         note("keys loaded a second", f64::from(keys) / began.elapsed().as_secs_f64());
@@ -122,8 +121,12 @@ impl Server<'_> {
         note("random `GET`s a second, network volume", self.median(|| Ok(self.load(reads)?.rate()))?);
         self.load(CACHED)?;
         note("median latency of cached `GET`s, ms", self.median(|| Ok(self.load(CACHED)?.latency_ms(0.5)))?);
-        let beside = || Ok(both(|| self.load(CACHED), || self.load(reads))?.0.latency_ms(0.5));
-        note("the same, beside the random `GET`s", self.median(beside)?);
+        let beside = |clients| {
+            let random = Load { clients, ..reads };
+            self.median(|| Ok(both(|| self.load(CACHED), || self.load(random))?.0.latency_ms(0.5)))
+        };
+        note("the same, beside random `GET`s of 8 clients", beside(8)?);
+        note("the same, beside random `GET`s of 64 clients", beside(CLIENTS)?);
         note("`SET`s of existing keys a second, network volume", self.median(|| Ok(self.load(writes)?.rate()))?);
         note("peak resident memory on the network volume, MiB", self.host.peak_memory_mib()?);
         Ok(figures)
@@ -142,7 +145,7 @@ impl Server<'_> {
         }
         let mut server = Process::start(&command, &self.directory.join("server.log"))?;
         server.until_ready("the server", || {
-            Ok(redis::cmd("GET").arg("probe").exec(&mut clients::connect(&address(0))?)?)
+            Ok(redis::cmd("GET").arg("probe").exec(&mut connect(&address(0))?)?)
         })?;
         Ok(server)
     }

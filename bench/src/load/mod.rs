@@ -174,20 +174,14 @@ impl Outcome {
         self.driver_seconds * 1e6 / self.operations.max(1) as f64
     }
 
-    /// Adds another round of the same load.
-    ///
-    /// # Errors
-    /// When the latencies do not fit.
-    pub fn add(&mut self, other: Self) -> anyhow::Result<()> {
-        self.seconds += other.seconds;
-        self.operations += other.operations;
-        self.errors += other.errors;
-        self.first_error = self.first_error.take().or(other.first_error);
-        self.latency.add(other.latency)?;
-        self.server_seconds += other.server_seconds;
-        self.driver_seconds += other.driver_seconds;
-        self.resident_bytes = other.resident_bytes;
-        Ok(())
+    /// Returns the round with the median rate, with the errors of all rounds. `None`: there are no rounds.
+    #[must_use]
+    pub fn median(mut rounds: Vec<Self>) -> Option<Self> {
+        let errors = rounds.iter().map(|round| round.errors).sum();
+        let first_error = rounds.iter().find_map(|round| round.first_error.clone());
+        rounds.sort_by(|a, b| a.rate().total_cmp(&b.rate()));
+        let middle = rounds.len() / 2;
+        rounds.into_iter().nth(middle).map(|round| Self { errors, first_error, ..round })
     }
 }
 

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 pub use self::redis::Sync;
 pub use annulus::{Annulus, node_program};
-pub use program::{Process, until_ready};
+pub use program::{Process, is_installed, until_ready};
 
 /// How soon a node answers that is there.
 const ANSWER_MAX: Duration = Duration::from_secs(1);
@@ -25,6 +25,14 @@ pub const REDIS: &str = "Redis Cluster";
 pub const REDIS_ALONG: &str = "Redis Cluster, WAIT along";
 /// Name of the one that syncs its logs each second.
 pub const REDIS_EACH_SECOND: &str = "Redis Cluster, everysec";
+
+/// Opens a connection of a plain client.
+///
+/// # Errors
+/// Fails if the server cannot be reached.
+pub fn connect(address: &str) -> anyhow::Result<::redis::Connection> {
+    Ok(::redis::Client::open(format!("redis://{address}"))?.get_connection()?)
+}
 
 /// A running system.
 pub struct System {

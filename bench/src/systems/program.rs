@@ -97,6 +97,12 @@ pub fn until_ready<T>(what: &str, mut attempt: impl FnMut() -> anyhow::Result<T>
     }
 }
 
+/// Whether a program can be run.
+#[must_use]
+pub fn is_installed(program: &Path) -> bool {
+    Command::new(program).arg("--version").output().is_ok()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

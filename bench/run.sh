@@ -1,0 +1,31 @@
+#!/usr/bin/env bash
+# Runs the benchmarks of docs/performance.md and redraws its charts. A benchmark that fails does not stop the others.
+#
+#   bench/run.sh ANNULUS_BENCH
+set -euo pipefail
+
+program=$1 failed=()
+data=$(mktemp -d)
+trap 'rm -rf "$data"' EXIT
+
+run() {
+	printf '\n## annulus-bench %s\n\n' "$*"
+	"$program" "$@" || failed+=("$1")
+}
+
+run commands
+run commands --clients 1 --seconds 1 --only GET,SET,INCR
+run compare --only 'put,50/50,get,put ×16,get ×16' --svg docs/performance.svg
+run compare --only put,get --systems annulus,insecure,large --any-node --keys 20000
+run transactions --seconds 3
+run queues
+run isolation --seconds 3 --timeouts 34000
+run moves
+run sessions --svg docs/sessions.svg
+run large --keep "$data/large"
+run large --keep "$data/large" --scale
+
+if ((${#failed[@]})); then
+	echo "Failed: ${failed[*]}" >&2
+	exit 1
+fi
