@@ -54,44 +54,47 @@ spec:
     name: v1alpha1
     schema:
       openAPIV3Schema:
-        description: A peer-to-peer, always-writable key-value store that speaks Redis.
+        description: A leaderless, disk-backed, Redis-compatible key-value store.
         properties:
           spec:
-            description: A key-value store of some nodes, each item kept on `replicationFactor` of them.
+            description: "Desired state of a cluster: a number of nodes, with each key stored on `replicationFactor` of them."
             properties:
               auth:
                 description: |-
-                  Users of Redis and gRPC clients. Absent: clients log in as the user in the Secret `NAME-user`, which the operator
-                  creates once.
+                  Authentication of Redis and gRPC clients. By default, clients log in as the user in the Secret `NAME-user`, which the
+                  operator generates once.
                 nullable: true
                 properties:
                   key:
                     default: users.acl
                     description: >-
-                      Key in the Secret with the users, in the format of a Redis ACL file, such as
-                      `user app on >secret ~app:* +@all`.
+                      Key of the Secret that holds the users, in Redis ACL file format, such as `user
+                      app on >secret ~app:* +@all`.
                     maxLength: 253
                     minLength: 1
                     type: string
                   mode:
                     default: Required
-                    description: "Whether clients have to log in. `None`: clients that do not log in can read and write all data."
+                    description: >-
+                      Whether clients must authenticate. With `None`, unauthenticated clients can
+                      read and write all data.
                     enum:
                     - Required
                     - None
                     type: string
                   namespaces:
                     description: |-
-                      Other namespaces whose KeyValueUsers may log in: each with its `name` and, to keep its users to some of the keys, with their
-                      `keyPrefix`, such as `shop:`. Absent: only those of the cluster's own namespace may. Changes take effect within two minutes, without a
-                      restart.
+                      Other namespaces whose KeyValueUsers may log in. Each entry has a `name`, and an optional `keyPrefix` such as `shop:`,
+                      which restricts its users to keys with that prefix. By default, only KeyValueUsers in the cluster's own namespace may log
+                      in. Changes take effect within two minutes, without a restart.
                     items:
                       description: A namespace whose `KeyValueUser`s may log in.
                       properties:
                         keyPrefix:
                           description: |-
-                            What all keys and channels of its users begin with, such as `shop:`. They may not run administrative commands, `FLUSHALL`, `FLUSHDB`,
-                            `FUNCTION` and `SCRIPT FLUSH` then. Absent: its users may be given all rights.
+                            Required prefix of all keys and channels that the namespace's users access, such as `shop:`. If set, these users also
+                            cannot run administrative commands, `FLUSHALL`, `FLUSHDB`, `FUNCTION` or `SCRIPT FLUSH`. If unset, they can be granted any
+                            permission.
                           maxLength: 256
                           type: string
                           x-kubernetes-validations:
@@ -100,7 +103,7 @@ spec:
                               and no pattern; remove spaces, '*' and other signs of patterns
                             rule: self.matches(r'^[^\s*?\[\]\\]*$')
                         name:
-                          description: Its name.
+                          description: Name of the namespace.
                           maxLength: 63
                           minLength: 1
                           type: string
@@ -114,35 +117,39 @@ spec:
                     x-kubernetes-list-type: map
                   secretName:
                     description: |-
-                      Secret in the cluster's namespace with users of your own. Absent: the operator creates one user. Nodes do not start
-                      without the Secret. Changes to it take effect within two minutes, without a restart.
+                      Secret in the cluster's namespace that defines your own users. Nodes do not start until it exists. Changes to its contents
+                      take effect within two minutes, without a restart. If unset, the operator generates one user.
                     maxLength: 253
                     minLength: 1
                     nullable: true
                     type: string
                 type: object
               backup:
-                description: Copies of all data in another place.
+                description: Backup destination, schedule and retention.
                 nullable: true
                 properties:
                   keep:
                     description: |-
-                      How many backups of this cluster are kept: the newest ones. Older ones are removed after another has succeeded, unless newer ones
-                      may lack data that they have. Absent: all, or with `keepDays` the newest.
+                      Number of this cluster's most recent backups to retain. Older backups are deleted after a backup succeeds, unless they may
+                      contain data that newer ones lack. Default: all, or 1 if `keepDays` is set.
                     format: int32
                     maximum: 10000.0
                     minimum: 1.0
                     nullable: true
                     type: integer
                   keepDays:
-                    description: Keeps the last backup of each day besides, of so many days that have one.
+                    description: >-
+                      Also retain the last backup of each day, for this number of days. Days without
+                      a backup do not count.
                     format: int32
                     maximum: 10000.0
                     minimum: 1.0
                     nullable: true
                     type: integer
                   now:
-                    description: Makes a backup of this name at once. Another name makes another one.
+                    description: >-
+                      Takes a backup with this name immediately. Change the name to take another
+                      backup.
                     maxLength: 63
                     minLength: 1
                     nullable: true
@@ -152,8 +159,8 @@ spec:
                       rule: self.matches('^[A-Za-z0-9][-._A-Za-z0-9]*$') && self != 'latest'
                   schedule:
                     description: |-
-                      When backups are made, in the five fields of cron and in UTC: `0 3 * * *` is every night at three. Absent: only when `now`
-                      says so.
+                      Backup schedule in five-field cron format, in UTC. For example, `0 3 * * *` is daily at 03:00. If unset, backups are taken
+                      only on demand.
                     maxLength: 256
                     minLength: 9
                     nullable: true
@@ -163,16 +170,17 @@ spec:
                       rule: self.matches('^[-0-9A-Za-z*/,]+( +[-0-9A-Za-z*/,]+){4}$')
                   secretName:
                     description: |-
-                      Secret in the cluster's namespace with credentials and endpoint, such as `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY` and
-                      `AWS_ENDPOINT`. Only the pods of backups get it, as their environment. Absent: none, as with a claim.
+                      Secret in the cluster's namespace with the object store's credentials and endpoint, such as `AWS_ACCESS_KEY_ID`,
+                      `AWS_SECRET_ACCESS_KEY` and `AWS_ENDPOINT`. Only backup pods receive it, as environment variables. Not needed for
+                      `pvc://`.
                     maxLength: 253
                     minLength: 1
                     nullable: true
                     type: string
                   to:
                     description: |-
-                      Where backups go: `s3://BUCKET/FOLDER`, `gs://BUCKET/FOLDER`, `az://CONTAINER/FOLDER`, or `pvc://CLAIM/FOLDER` for a volume
-                      claim in the cluster's namespace.
+                      Backup destination: `s3://BUCKET/FOLDER`, `gs://BUCKET/FOLDER`, `az://CONTAINER/FOLDER`, or `pvc://CLAIM/FOLDER` for a
+                      PersistentVolumeClaim in the cluster's namespace.
                     maxLength: 1024
                     minLength: 1
                     type: string
@@ -187,11 +195,11 @@ spec:
                 - to
                 type: object
               consistency:
-                description: Default quorums of requests that do not name their own.
+                description: Default read and write quorums, for requests that do not specify their own.
                 nullable: true
                 properties:
                   read:
-                    description: "r: how many replicas a read asks. Absent: a majority of n (2 of 3, 3 of 5)."
+                    description: "Read quorum (r): the number of replicas that a read queries. Default: a majority of `replicationFactor` (2 of 3, 3 of 5)."
                     format: int32
                     maximum: 15.0
                     minimum: 1.0
@@ -205,11 +213,15 @@ spec:
                     nullable: true
                     type: boolean
                   sloppy:
-                    description: "Whether the durable hint of a fallback may stand in for an unreachable replica. Absent: true."
+                    description: |-
+                      Enables sloppy quorums: if a replica is unreachable, a hint that another node has synced to disk counts toward the write
+                      quorum instead. Default: true.
                     nullable: true
                     type: boolean
                   write:
-                    description: "w: how many replicas have a write on disk before it is acknowledged. Absent: a majority of n."
+                    description: |-
+                      Write quorum (w): the number of replicas that must sync a write to disk before it is acknowledged. Default: a majority of
+                      `replicationFactor`.
                     format: int32
                     maximum: 15.0
                     minimum: 1.0
@@ -228,13 +240,15 @@ spec:
                 nullable: true
                 type: integer
               image:
-                description: "Image of the node. Absent: the operator's own default. A change restarts the pods one at a time."
+                description: |-
+                  Container image of the nodes. Default: the node image that the operator is configured with. A change restarts the pods one
+                  at a time.
                 maxLength: 512
                 minLength: 1
                 nullable: true
                 type: string
               imagePullPolicy:
-                description: "When the image is pulled. Absent: as Kubernetes does by the image's tag."
+                description: Image pull policy. If unset, Kubernetes chooses it based on the image tag.
                 enum:
                 - Always
                 - IfNotPresent
@@ -245,13 +259,14 @@ spec:
               networkPolicy:
                 default: true
                 description: |-
-                  Creates a NetworkPolicy for the nodes. The peer port accepts the cluster's own pods and the operator, the HTTP port all
-                  pods, and the ports for clients what `networkPolicyPeers` lists.
+                  Whether to create a NetworkPolicy for the nodes. It opens the peer port to the cluster's own pods and the operator, the
+                  HTTP port to all pods, and the client ports to the sources in `networkPolicyPeers`.
                 type: boolean
               networkPolicyPeers:
                 description: |-
-                  Sources that can connect to the ports for Redis and gRPC clients, as in `from` of a NetworkPolicy. Absent: all pods, in
-                  any namespace. Applications outside of Kubernetes need an `ipBlock` here.
+                  Sources that may connect to the Redis and gRPC ports, in the format of a NetworkPolicy's `from`. If you set it, clients
+                  outside Kubernetes need an `ipBlock` entry. If unset, all pods in all namespaces may connect; and if `spec.service.type`
+                  is `NodePort` or `LoadBalancer`, so may any other source, including those outside Kubernetes.
                 items:
                   properties:
                     ipBlock:
@@ -318,9 +333,9 @@ spec:
                 type: array
               partitions:
                 default: 1024
-                description: |-
-                  Number of partitions Q of the ring, a power of two. May be raised while serving, which moves no data; never
-                  lowered.
+                description: >-
+                  Number of ring partitions (Q), a power of two. Can be increased online, which
+                  moves no data. Cannot be decreased.
                 format: int32
                 type: integer
                 x-kubernetes-validations:
@@ -331,12 +346,12 @@ spec:
                     keep it, or make another cluster with fewer and copy the data
                   rule: self >= oldSelf
               paused:
-                description: >-
-                  Stops the operator from acting on this cluster; only status is written. Nodes
-                  serve on.
+                description: |-
+                  Pauses reconciliation of this cluster. Nodes keep serving, and the operator still updates the status and renews
+                  certificates.
                 type: boolean
               podTemplate:
-                description: Additions to the pods.
+                description: Customizes the cluster's pods. A change restarts the pods one at a time.
                 nullable: true
                 properties:
                   affinity:
@@ -733,7 +748,9 @@ spec:
                     description: Annotations added to each pod.
                     type: object
                   containerSecurityContext:
-                    description: Security settings of the node's container, likewise.
+                    description: >-
+                      Security context of the node container. Fields that are set here override the
+                      operator's defaults.
                     nullable: true
                     properties:
                       allowPrivilegeEscalation:
@@ -805,7 +822,7 @@ spec:
                         type: object
                     type: object
                   dnsConfig:
-                    description: How the pods resolve names, besides what Kubernetes sets.
+                    description: DNS settings of the pods, merged with those that Kubernetes generates.
                     nullable: true
                     properties:
                       nameservers:
@@ -827,9 +844,9 @@ spec:
                         type: array
                     type: object
                   env:
-                    description: >-
-                      Environment of the node's container, such as `RUST_LOG`. Names that begin with
-                      `ANNULUS_` are refused.
+                    description: |-
+                      Environment variables of the node container, such as `RUST_LOG`. `POD_NAME` and names that start with `ANNULUS_` are
+                      reserved.
                     items:
                       properties:
                         name:
@@ -892,7 +909,7 @@ spec:
                     maxItems: 128
                     type: array
                   hostAliases:
-                    description: Names of hosts that the pods know without DNS.
+                    description: Additional entries for the pods' hosts file.
                     items:
                       properties:
                         hostnames:
@@ -907,7 +924,7 @@ spec:
                     maxItems: 64
                     type: array
                   imagePullSecrets:
-                    description: Secrets with which images are pulled from a private registry.
+                    description: Secrets for pulling images from a private registry.
                     items:
                       properties:
                         name:
@@ -918,7 +935,7 @@ spec:
                     maxItems: 16
                     type: array
                   initContainers:
-                    description: Containers that run to their end before the node starts.
+                    description: Init containers, which run to completion before the node starts.
                     items:
                       properties:
                         args:
@@ -1529,7 +1546,7 @@ spec:
                   labels:
                     additionalProperties:
                       type: string
-                    description: Labels added to each pod. Those of Annulus itself win.
+                    description: Labels added to each pod. The operator's own labels take precedence.
                     type: object
                   nodeSelector:
                     additionalProperties:
@@ -1549,15 +1566,15 @@ spec:
                     nullable: true
                     type: string
                   schedulerName:
-                    description: "Scheduler that finds hosts for the pods. Absent: the default one."
+                    description: Name of the scheduler for the pods. If unset, the default scheduler is used.
                     maxLength: 253
                     minLength: 1
                     nullable: true
                     type: string
                   securityContext:
                     description: >-
-                      Security settings of the pods. Those that are named here take the place of
-                      Annulus's own.
+                      Security context of the pods. Fields that are set here override the operator's
+                      defaults.
                     nullable: true
                     properties:
                       appArmorProfile:
@@ -1636,13 +1653,15 @@ spec:
                         type: object
                     type: object
                   serviceAccountName:
-                    description: "ServiceAccount of the pods. Its token is not mounted: nodes have no use for the Kubernetes API."
+                    description: >-
+                      ServiceAccount of the pods. Its token is not mounted, because nodes do not use
+                      the Kubernetes API.
                     maxLength: 253
                     minLength: 1
                     nullable: true
                     type: string
                   sidecars:
-                    description: Containers run beside the node. The name `node` is taken.
+                    description: Additional containers that run alongside the node. The name `node` is reserved.
                     items:
                       properties:
                         args:
@@ -2251,7 +2270,7 @@ spec:
                     maxItems: 8
                     type: array
                   terminationGracePeriodSeconds:
-                    description: "How long a pod may take to stop, in seconds. Absent: 30."
+                    description: "Time that a pod has to shut down gracefully, in seconds. Default: 30."
                     format: int64
                     maximum: 3600.0
                     minimum: 1.0
@@ -2276,7 +2295,9 @@ spec:
                     maxItems: 64
                     type: array
                   topologySpreadConstraints:
-                    description: "How pods are spread. Absent: over hosts, and over zones when `spec.zones` is set, both preferred, not required."
+                    description: |-
+                      Topology spread constraints of the pods. By default, pods are spread across hosts, and across zones if `spec.zones` is
+                      set, both with `ScheduleAnyway`.
                     items:
                       properties:
                         labelSelector:
@@ -2329,7 +2350,7 @@ spec:
                     nullable: true
                     type: array
                   volumeMounts:
-                    description: Where the node's container mounts volumes, besides its own.
+                    description: Additional volume mounts of the node container.
                     items:
                       properties:
                         mountPath:
@@ -2353,9 +2374,9 @@ spec:
                     maxItems: 32
                     type: array
                   volumes:
-                    description: >-
-                      Volumes for sidecars and for the node's container. The names `data`, `ring`,
-                      `tls`, `users` and `client-tls` are taken.
+                    description: |-
+                      Additional volumes for sidecars and the node container. The names `data`, `ring`, `tls`, `users` and `client-tls` are
+                      reserved.
                     items:
                       properties:
                         awsElasticBlockStore:
@@ -3179,19 +3200,19 @@ spec:
                     type: array
                 type: object
               rebalance:
-                description: Bounds on the work of a rebalance.
+                description: Rate limits for rebalancing.
                 nullable: true
                 properties:
                   maxBytesPerSecond:
                     description: |-
-                      Bytes a second that each node sends, and receives, at most by copying data to where it belongs. Absent: 64 MiB.
-                      A change is in force within seconds and restarts nothing.
+                      Maximum rate at which each node sends data during rebalancing, in bytes per second. The same limit applies to receiving.
+                      Default: 64 MiB. A change takes effect within seconds, without a restart.
                     format: int64
                     minimum: 65536.0
                     nullable: true
                     type: integer
                   parallelMoves:
-                    description: "Deprecated and without effect: `maxBytesPerSecond` limits how fast data moves."
+                    description: "Deprecated: has no effect. Use `maxBytesPerSecond` to limit the rate of rebalancing."
                     format: int32
                     maximum: 16384.0
                     minimum: 1.0
@@ -3199,11 +3220,14 @@ spec:
                     type: integer
                 type: object
               redis:
-                description: How nodes serve Redis clients. A change restarts the pods one at a time.
+                description: Settings for Redis clients. A change restarts the pods one at a time.
                 nullable: true
                 properties:
                   crossSlotTransactions:
-                    description: How transactions on keys of several hash slots execute.
+                    description: |-
+                      How `EXEC` handles keys in several hash slots. `Atomic` executes it atomically, and requires data level 5. `Batch` executes it
+                      slot by slot, except that it is atomic after `WATCH` at level 5. `Refuse` returns a `CROSSSLOT` error as Redis Cluster does,
+                      also for scripts and commands such as `RENAME`. Default: `Atomic` if the cluster was created at level 5, otherwise `Batch`.
                     enum:
                     - Atomic
                     - Batch
@@ -3213,8 +3237,8 @@ spec:
                 type: object
               replaceAfter:
                 description: |-
-                  How long the operator waits before it makes a node anew whose volume is out of reach for good, because the host of the volume, or
-                  the volume itself, is gone. Absent: `30m`.
+                  How long the operator waits before it recreates a node whose volume is permanently unreachable, because the volume or its
+                  host no longer exists. Default: `30m`.
                 maxLength: 16
                 minLength: 2
                 nullable: true
@@ -3225,23 +3249,23 @@ spec:
               replicas:
                 default: 3
                 description: >-
-                  How many nodes. `kubectl scale kvc/NAME --replicas=5` moves exactly the keys
-                  that must move.
+                  Number of nodes. You can change it with `kubectl scale kvc/NAME --replicas=5`.
+                  Scaling moves only the keys that must move.
                 format: int32
                 maximum: 500.0
                 minimum: 1.0
                 type: integer
               replicationFactor:
                 default: 3
-                description: "Replication factor n: how many distinct nodes keep each item. May be changed while serving."
+                description: "Replication factor (n): the number of distinct nodes that store each key. Can be changed online."
                 format: int32
                 maximum: 15.0
                 minimum: 1.0
                 type: integer
               resources:
                 description: |-
-                  Compute resources of the node's container. Absent: requests of 100m of a processor and 256Mi of memory, and no limits.
-                  An empty object asks for nothing.
+                  Compute resources of the node container. Default: requests of 100m CPU and 256Mi memory, and no limits. An empty object
+                  sets neither requests nor limits.
                 nullable: true
                 properties:
                   claims:
@@ -3275,20 +3299,20 @@ spec:
                   rule: "!has(self.limits) || !('memory' in self.limits) || !isQuantity(string(self.limits['memory'])) || quantity(string(self.limits['memory'])).compareTo(quantity('256Mi')) >= 0"
               restore:
                 description: |-
-                  What a new cluster begins with: a backup, or a file that Redis has saved. Clients are let in once everything is restored. It is
-                  done once and may stay in the manifest; data that is there already is never overwritten.
+                  Initial data of a new cluster: a backup, a Redis RDB file or a running Redis server. Clients are blocked until the restore
+                  completes. It runs only once, so this field can stay in the manifest. Existing data is never overwritten.
                 nullable: true
                 properties:
                   follow:
                     description: |-
-                      Follows the cluster whose backups are in this folder: each newer one is taken over, and clients wait. Once this is removed, the
-                      newest one is completed, and clients are let in.
+                      Makes this cluster a standby, which restores each new backup from the directory in `from` and blocks clients. Remove this
+                      field to promote the standby: it finishes restoring the newest backup, and then accepts clients.
                     type: boolean
                   from:
                     description: |-
-                      What is restored: a folder of backups or its `latest`, one backup (`s3://BUCKET/FOLDER/NAME`), or a `dump.rdb` of Redis, with
-                      `s3://`, `gs://`, `az://` or `pvc://` as in `spec.backup.to`. Or a Redis that runs: `redis://HOST:PORT`, with TLS `rediss://HOST:PORT`.
-                      It is copied and followed until there is a key `annulus:switch` at it.
+                      Source of the data: a backup directory, its `latest` alias, a single backup (`s3://BUCKET/FOLDER/NAME`), or a Redis
+                      `dump.rdb`, with the same URL schemes as `spec.backup.to`. It can also be a running Redis server: `redis://HOST:PORT`, or
+                      `rediss://HOST:PORT` for TLS. The server's data and later changes are copied until you set the key `annulus:switch` on it.
                     maxLength: 1024
                     minLength: 1
                     type: string
@@ -3302,13 +3326,13 @@ spec:
                         self.matches('^((s3|gs|az)://[A-Za-z0-9][-._A-Za-z0-9]+|pvc://[a-z0-9]([-.a-z0-9]*[a-z0-9])?)(/[^ ?#]*)?$|^rediss?://([^ :/?#@]+@)?[^ :/?#@]+(:[0-9]+)?$') && !(self + '/').contains('/../')
                   onlyMissing:
                     description: |-
-                      Restores only keys of a backup that the cluster does not have, as when it goes on with some of its volumes. Absent: it has to be
-                      empty.
+                      Restores only the keys that the cluster does not have, for example when only some of its volumes have survived. Not
+                      supported for a running Redis server. If unset, the cluster must be empty.
                     type: boolean
                   secretName:
                     description: |-
-                      Secret in the cluster's namespace with credentials and endpoint, as `spec.backup.secretName`; for a Redis that runs, with its
-                      `REDIS_PASSWORD`.
+                      Secret in the cluster's namespace with the credentials and endpoint, in the same format as for `spec.backup.secretName`.
+                      For a running Redis server, it holds `REDIS_PASSWORD`.
                     maxLength: 253
                     minLength: 1
                     nullable: true
@@ -3322,18 +3346,22 @@ spec:
                     restored; name one in spec.restore.from, and remove onlyMissing
                   rule: "!has(self.follow) || !self.follow || !(has(self.onlyMissing) && self.onlyMissing) && !self.from.matches('^rediss?://|[.]rdb$')"
               service:
-                description: "How clients reach the cluster. Absent: from inside of Kubernetes."
+                description: >-
+                  Settings of the client Service. By default, it is reachable only from inside
+                  Kubernetes.
                 nullable: true
                 properties:
                   annotations:
                     additionalProperties:
                       type: string
                     description: >-
-                      Annotations of the Service, such as those by which a cloud makes an internal
-                      load balancer, or external-dns a name.
+                      Annotations of the Service, for example to request an internal load balancer or
+                      a DNS name from external-dns.
                     type: object
                   externalTrafficPolicy:
-                    description: "`Local` has hosts pass connections to their own pods alone, which keeps the addresses of clients. Absent: `Cluster`."
+                    description: |-
+                      With `Local`, each host forwards external connections only to its own pods, which preserves client IP addresses. Default:
+                      `Cluster`.
                     enum:
                     - Cluster
                     - Local
@@ -3341,21 +3369,21 @@ spec:
                     nullable: true
                     type: string
                   loadBalancerClass:
-                    description: Which load balancer is to serve it. May not be changed.
+                    description: Load balancer implementation to use for the Service. Cannot be changed.
                     maxLength: 253
                     minLength: 1
                     nullable: true
                     type: string
                   loadBalancerSourceRanges:
-                    description: "The only addresses, such as `203.0.113.0/24`, that the load balancer lets in. Absent: all."
+                    description: "Client address ranges that the load balancer accepts, such as `203.0.113.0/24`. Default: all addresses."
                     items:
                       type: string
                     maxItems: 100
                     type: array
                   names:
                     description: |-
-                      DNS names by which clients reach the Service from outside, such as `store.example.com`. They are added to the certificate
-                      that nodes show, so that clients can check it.
+                      External DNS names of the Service, such as `store.example.com`. They are added to the nodes' TLS certificate, so that
+                      clients can verify it.
                     items:
                       maxLength: 253
                       pattern: ^(\*\.)?[a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*$
@@ -3365,8 +3393,8 @@ spec:
                   type:
                     default: ClusterIP
                     description: |-
-                      Who can reach it: `ClusterIP` pods alone; `NodePort` whoever reaches a host, and `LoadBalancer` whoever reaches the load
-                      balancer that your cloud makes for it.
+                      Type of the Service. `ClusterIP` is reachable only from inside Kubernetes, `NodePort` on a port of every host, and
+                      `LoadBalancer` through your cloud provider's load balancer.
                     enum:
                     - ClusterIP
                     - NodePort
@@ -3378,27 +3406,29 @@ spec:
                   onDelete: Retain
                   onScaleIn: Retain
                   size: 10Gi
-                description: The volume of each node.
+                description: Settings of each node's persistent volume.
                 properties:
                   onDelete:
                     default: Retain
-                    description: What becomes of the volumes when the cluster is deleted.
+                    description: Whether to retain or delete the volumes when the cluster is deleted.
                     enum:
                     - Retain
                     - Delete
                     type: string
                   onScaleIn:
                     default: Retain
-                    description: >-
-                      What becomes of the volume of a node that was scaled in, once its data is
-                      proven to be elsewhere.
+                    description: |-
+                      Whether to retain or delete the volume of a node that is removed by scaling in. A volume is deleted only after its node
+                      has confirmed that it has handed off all its data.
                     enum:
                     - Retain
                     - Delete
                     type: string
                   size:
                     default: 10Gi
-                    description: "Size of each volume, such as `10Gi`: at least 512Mi. May grow where the storage class allows it, never shrink."
+                    description: |-
+                      Size of each volume, such as `10Gi`. The minimum is 512Mi. Can be increased if the storage class allows volume expansion.
+                      Cannot be decreased.
                     nullable: true
                     pattern: >-
                       ^(\+|-)?(([0-9]+(\.[0-9]*)?)|(\.[0-9]+))(([KMGTPE]i)|[numkMGTPE]|([eE](\+|-)?(([0-9]+(\.[0-9]*)?)|(\.[0-9]+))))?$
@@ -3410,8 +3440,8 @@ spec:
                         >= 0
                   storageClassName:
                     description: |-
-                      Storage class of each volume. Absent: the default class. Empty: none, for volumes that somebody has made by hand. May not be
-                      changed.
+                      Storage class of the volumes. If unset, the default class is used. Set it to an empty string to use manually provisioned
+                      volumes without a class. Cannot be changed.
                     maxLength: 253
                     nullable: true
                     type: string
@@ -3425,14 +3455,14 @@ spec:
                     (!has(self.storageClassName) || self.storageClassName == oldSelf.storageClassName)
               tls:
                 description: |-
-                  Encryption towards clients. Nodes speak mutual TLS among themselves in any case. A change restarts the pods one at a
+                  TLS settings for client connections. Nodes always use mutual TLS with each other. A change restarts the pods one at a
                   time.
                 nullable: true
                 properties:
                   clients:
                     description: |-
-                      Whether clients speak TLS, on the same ports as without it: `Optional` leaves it to them, `Required` refuses those that do not.
-                      Absent: `Required` if `spec.auth.secretName` names users, otherwise `Optional`.
+                      Whether clients must use TLS. `Optional` accepts TLS and plaintext connections on the same ports, and `Required` rejects
+                      plaintext. Default: `Required` if `spec.auth.secretName` is set, otherwise `Optional`.
                     enum:
                     - Optional
                     - Required
@@ -3440,9 +3470,9 @@ spec:
                     type: string
                   dnsNames:
                     description: |-
-                      Names for which clients are shown this certificate, such as `store.example.com`; an issuer is asked for these alone. For other names
-                      they are shown the cluster's own. Public issuers such as Let's Encrypt give none for names within Kubernetes. Absent: all names of
-                      the cluster.
+                      DNS names for which nodes present the certificate from `issuerRef` or `secretName`, such as `store.example.com`. Only
+                      these names are requested from the issuer, because public issuers such as Let's Encrypt reject Kubernetes-internal names.
+                      For other names, nodes present the certificate from the cluster's own CA. Default: all DNS names of the cluster.
                     items:
                       maxLength: 253
                       pattern: ^(\*\.)?[a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*$
@@ -3451,8 +3481,8 @@ spec:
                     type: array
                   issuerRef:
                     description: |-
-                      Issuer of cert-manager that issues the certificate which clients are shown. Absent: it comes from the cluster's own
-                      authority, whose `ca.crt` is in the ConfigMap `NAME-ca`.
+                      The cert-manager issuer of the server certificate that clients see. By default, the cluster's own CA issues that
+                      certificate, and its `ca.crt` is in the ConfigMap `NAME-ca`.
                     nullable: true
                     properties:
                       group:
@@ -3463,12 +3493,12 @@ spec:
                         type: string
                       kind:
                         default: Issuer
-                        description: "`Issuer`, which is in the cluster's namespace, or `ClusterIssuer`, or the kind of an external issuer."
+                        description: "Kind of the issuer: `Issuer` (in the cluster's namespace), `ClusterIssuer`, or the kind of an external issuer."
                         maxLength: 63
                         minLength: 1
                         type: string
                       name:
-                        description: Its name.
+                        description: Name of the issuer.
                         maxLength: 253
                         minLength: 1
                         type: string
@@ -3477,8 +3507,8 @@ spec:
                     type: object
                   secretName:
                     description: |-
-                      Secret in the cluster's namespace with the certificate that clients are shown, under `tls.crt` and `tls.key`. Changes
-                      take effect within two minutes, without a restart.
+                      Secret in the cluster's namespace with the server certificate that clients see, in `tls.crt` and `tls.key`. Changes to its
+                      contents take effect within two minutes, without a restart.
                     maxLength: 253
                     minLength: 1
                     nullable: true
@@ -3494,13 +3524,13 @@ spec:
                     spec.tls.secretName, or its issuer in spec.tls.issuerRef
                   rule: "!has(self.dnsNames) || has(self.issuerRef) || has(self.secretName)"
               zones:
-                description: Spreads the replicas of each item over failure domains.
+                description: Spreads the replicas of each key across failure domains.
                 nullable: true
                 properties:
                   topologyKey:
                     description: >-
-                      Label of the Kubernetes nodes whose value names the failure domain, such as
-                      `topology.kubernetes.io/zone`.
+                      Label of the Kubernetes nodes whose value identifies the failure domain, such
+                      as `topology.kubernetes.io/zone`.
                     maxLength: 316
                     minLength: 1
                     type: string
@@ -3509,8 +3539,8 @@ spec:
                       format: int32
                       type: integer
                     description: |-
-                      Share of the data of each node in a zone relative to the others, from 1 to 100, for nodes that are not alike.
-                      A zone that is not named has 1.
+                      Relative weight of the nodes in each zone, from 1 to 100, for zones whose nodes differ in capacity. A node's share of the
+                      data depends on its weight. Zones that are not listed have weight 1.
                     type: object
                     x-kubernetes-validations:
                     - message: spec.zones.weights must be from 1 to 100
@@ -3536,32 +3566,32 @@ spec:
           status:
             default:
               observedGeneration: -1
-            description: What was observed of a cluster.
+            description: Observed state of the cluster.
             nullable: true
             properties:
               backup:
-                description: Backups, if the spec asks for them.
+                description: Status of backups, if `spec.backup` is set.
                 nullable: true
                 properties:
                   due:
-                    description: By the schedule, the time of the first backup after the last complete one.
+                    description: Scheduled time of the first backup after the most recent successful one.
                     format: date-time
                     nullable: true
                     type: string
                   lastFailure:
-                    description: The last one that failed, and why.
+                    description: The most recent failed backup, with the reason.
                     nullable: true
                     properties:
                       afterLoss:
-                        description: Whether it is a backup that was made while data was lost.
+                        description: Whether the backup was taken while the cluster reported data loss.
                         type: boolean
                       bytes:
-                        description: Bytes written to, or read from, the place of the backups.
+                        description: Bytes written to or read from the backup location.
                         format: int64
                         nullable: true
                         type: integer
                       finishedAt:
-                        description: When it ended.
+                        description: Time when the Job finished.
                         format: date-time
                         nullable: true
                         type: string
@@ -3569,22 +3599,22 @@ spec:
                         description: Name of the Job.
                         type: string
                       kept:
-                        description: Keys that were there, and were left as they are.
+                        description: Number of keys that were not restored because they already existed.
                         format: int64
                         nullable: true
                         type: integer
                       keys:
-                        description: Keys copied so far.
+                        description: Number of keys copied so far.
                         format: int64
                         nullable: true
                         type: integer
                       keysTotal:
-                        description: Keys that there are to copy, as far as that is known.
+                        description: Total number of keys to copy, if known.
                         format: int64
                         nullable: true
                         type: integer
                       message:
-                        description: What it waits for, or why it failed.
+                        description: Details, such as what the Job is waiting for or why it failed.
                         nullable: true
                         type: string
                       name:
@@ -3601,34 +3631,36 @@ spec:
                         - Failed
                         type: string
                       skipped:
-                        description: Keys that could not be restored.
+                        description: Number of keys that could not be restored.
                         format: int64
                         nullable: true
                         type: integer
                       startedAt:
-                        description: When it began.
+                        description: Time when the Job started.
                         format: date-time
                         nullable: true
                         type: string
                       takenOver:
-                        description: Which cluster has taken over from this one, as a backup has found.
+                        description: >-
+                          The standby that has been promoted to replace this cluster, if this backup
+                          found its failover marker.
                         nullable: true
                         type: string
                     type: object
                   lastSuccess:
-                    description: The last backup that is complete.
+                    description: The most recent successful backup.
                     nullable: true
                     properties:
                       afterLoss:
-                        description: Whether it is a backup that was made while data was lost.
+                        description: Whether the backup was taken while the cluster reported data loss.
                         type: boolean
                       bytes:
-                        description: Bytes written to, or read from, the place of the backups.
+                        description: Bytes written to or read from the backup location.
                         format: int64
                         nullable: true
                         type: integer
                       finishedAt:
-                        description: When it ended.
+                        description: Time when the Job finished.
                         format: date-time
                         nullable: true
                         type: string
@@ -3636,22 +3668,22 @@ spec:
                         description: Name of the Job.
                         type: string
                       kept:
-                        description: Keys that were there, and were left as they are.
+                        description: Number of keys that were not restored because they already existed.
                         format: int64
                         nullable: true
                         type: integer
                       keys:
-                        description: Keys copied so far.
+                        description: Number of keys copied so far.
                         format: int64
                         nullable: true
                         type: integer
                       keysTotal:
-                        description: Keys that there are to copy, as far as that is known.
+                        description: Total number of keys to copy, if known.
                         format: int64
                         nullable: true
                         type: integer
                       message:
-                        description: What it waits for, or why it failed.
+                        description: Details, such as what the Job is waiting for or why it failed.
                         nullable: true
                         type: string
                       name:
@@ -3668,38 +3700,40 @@ spec:
                         - Failed
                         type: string
                       skipped:
-                        description: Keys that could not be restored.
+                        description: Number of keys that could not be restored.
                         format: int64
                         nullable: true
                         type: integer
                       startedAt:
-                        description: When it began.
+                        description: Time when the Job started.
                         format: date-time
                         nullable: true
                         type: string
                       takenOver:
-                        description: Which cluster has taken over from this one, as a backup has found.
+                        description: >-
+                          The standby that has been promoted to replace this cluster, if this backup
+                          found its failover marker.
                         nullable: true
                         type: string
                     type: object
                   now:
-                    description: The name in `spec.backup.now` for which a backup was begun last.
+                    description: The value of `spec.backup.now` for which a backup was last started.
                     nullable: true
                     type: string
                   running:
-                    description: The one that is being made.
+                    description: The backup in progress.
                     nullable: true
                     properties:
                       afterLoss:
-                        description: Whether it is a backup that was made while data was lost.
+                        description: Whether the backup was taken while the cluster reported data loss.
                         type: boolean
                       bytes:
-                        description: Bytes written to, or read from, the place of the backups.
+                        description: Bytes written to or read from the backup location.
                         format: int64
                         nullable: true
                         type: integer
                       finishedAt:
-                        description: When it ended.
+                        description: Time when the Job finished.
                         format: date-time
                         nullable: true
                         type: string
@@ -3707,22 +3741,22 @@ spec:
                         description: Name of the Job.
                         type: string
                       kept:
-                        description: Keys that were there, and were left as they are.
+                        description: Number of keys that were not restored because they already existed.
                         format: int64
                         nullable: true
                         type: integer
                       keys:
-                        description: Keys copied so far.
+                        description: Number of keys copied so far.
                         format: int64
                         nullable: true
                         type: integer
                       keysTotal:
-                        description: Keys that there are to copy, as far as that is known.
+                        description: Total number of keys to copy, if known.
                         format: int64
                         nullable: true
                         type: integer
                       message:
-                        description: What it waits for, or why it failed.
+                        description: Details, such as what the Job is waiting for or why it failed.
                         nullable: true
                         type: string
                       name:
@@ -3739,30 +3773,32 @@ spec:
                         - Failed
                         type: string
                       skipped:
-                        description: Keys that could not be restored.
+                        description: Number of keys that could not be restored.
                         format: int64
                         nullable: true
                         type: integer
                       startedAt:
-                        description: When it began.
+                        description: Time when the Job started.
                         format: date-time
                         nullable: true
                         type: string
                       takenOver:
-                        description: Which cluster has taken over from this one, as a backup has found.
+                        description: >-
+                          The standby that has been promoted to replace this cluster, if this backup
+                          found its failover marker.
                         nullable: true
                         type: string
                     type: object
                   since:
-                    description: Since when the spec asks for backups.
+                    description: Time since which backups have been enabled.
                     format: date-time
                     nullable: true
                     type: string
                 type: object
               conditions:
-                description: >-
-                  Ready, Available, Progressing, Degraded, Rebalancing, DataLost, VolumesLeft,
-                  Valid, AuthRequired, CertificatesValid, UsersValid.
+                description: |-
+                  Conditions: Ready, Available, Progressing, Degraded, Rebalancing, DataLost, VolumesLeft, Valid, AuthRequired,
+                  CertificatesValid and UsersValid.
                 items:
                   description: >-
                     Condition contains details for one aspect of the current state of this API
@@ -3810,48 +3846,50 @@ spec:
                   type: object
                 type: array
               dataLevel:
-                description: The data level in force.
+                description: The current data level.
                 format: int32
                 nullable: true
                 type: integer
               lastRebalance:
-                description: The last rebalance that came to its end.
+                description: The most recently finished rebalance.
                 nullable: true
                 properties:
                   bytesMinimum:
-                    description: The least that any plan as balanced could have moved.
+                    description: >-
+                      Estimated minimum number of bytes that any equally balanced placement would
+                      have had to move.
                     format: int64
                     type: integer
                   bytesMoved:
-                    description: Bytes copied, as the receiving nodes report.
+                    description: Bytes copied, as reported by the receiving nodes.
                     format: int64
                     type: integer
                   finishedAt:
-                    description: When it ended.
+                    description: Time when the rebalance finished.
                     format: date-time
                     nullable: true
                     type: string
                   from:
-                    description: Members that held data when it began.
+                    description: Number of members that held data when the rebalance started.
                     format: int32
                     type: integer
                   since:
                     default: 0
-                    description: "Deprecated: the same under the name that it had first."
+                    description: "Deprecated: the former name of `targetEpoch`."
                     format: int64
                     type: integer
                   startedAt:
-                    description: When it began.
+                    description: Time when the rebalance started.
                     format: date-time
                     nullable: true
                     type: string
                   targetEpoch:
                     default: 0
-                    description: Epoch in which its target was set.
+                    description: Ring epoch in which the target placement was set.
                     format: int64
                     type: integer
                   to:
-                    description: Members that held data when it ended.
+                    description: Number of members that held data when it finished.
                     format: int32
                     type: integer
                 required:
@@ -3862,34 +3900,38 @@ spec:
                 type: object
               leftVolumes:
                 description: >-
-                  PersistentVolumes with the data of an earlier cluster of this name, without
-                  which this one began.
+                  PersistentVolumes that hold data of an earlier cluster with this name, and that
+                  this cluster did not adopt.
                 items:
                   type: string
                 type: array
               lostData:
-                description: Data of which all copies were lost, until a person has confirmed it.
+                description: >-
+                  Data whose replicas were all lost. It is reported until an administrator
+                  confirms the loss.
                 nullable: true
                 properties:
                   incarnations:
-                    description: What the annotation `annulus.dev/give-up` has to name to confirm the loss.
+                    description: >-
+                      Incarnations (data directory IDs) to list in the annotation
+                      `annulus.dev/give-up` to confirm the loss.
                     items:
                       type: string
                     type: array
                   lastBackup:
-                    description: The last backup from before that.
+                    description: The last backup from before the loss.
                     nullable: true
                     properties:
                       afterLoss:
-                        description: Whether it is a backup that was made while data was lost.
+                        description: Whether the backup was taken while the cluster reported data loss.
                         type: boolean
                       bytes:
-                        description: Bytes written to, or read from, the place of the backups.
+                        description: Bytes written to or read from the backup location.
                         format: int64
                         nullable: true
                         type: integer
                       finishedAt:
-                        description: When it ended.
+                        description: Time when the Job finished.
                         format: date-time
                         nullable: true
                         type: string
@@ -3897,22 +3939,22 @@ spec:
                         description: Name of the Job.
                         type: string
                       kept:
-                        description: Keys that were there, and were left as they are.
+                        description: Number of keys that were not restored because they already existed.
                         format: int64
                         nullable: true
                         type: integer
                       keys:
-                        description: Keys copied so far.
+                        description: Number of keys copied so far.
                         format: int64
                         nullable: true
                         type: integer
                       keysTotal:
-                        description: Keys that there are to copy, as far as that is known.
+                        description: Total number of keys to copy, if known.
                         format: int64
                         nullable: true
                         type: integer
                       message:
-                        description: What it waits for, or why it failed.
+                        description: Details, such as what the Job is waiting for or why it failed.
                         nullable: true
                         type: string
                       name:
@@ -3929,27 +3971,29 @@ spec:
                         - Failed
                         type: string
                       skipped:
-                        description: Keys that could not be restored.
+                        description: Number of keys that could not be restored.
                         format: int64
                         nullable: true
                         type: integer
                       startedAt:
-                        description: When it began.
+                        description: Time when the Job started.
                         format: date-time
                         nullable: true
                         type: string
                       takenOver:
-                        description: Which cluster has taken over from this one, as a backup has found.
+                        description: >-
+                          The standby that has been promoted to replace this cluster, if this backup
+                          found its failover marker.
                         nullable: true
                         type: string
                     type: object
                   nodes:
-                    description: Nodes whose volumes had them.
+                    description: Nodes whose volumes held these partitions.
                     items:
                       type: string
                     type: array
                   partitions:
-                    description: Partitions of which no copy was left.
+                    description: Number of partitions that lost all replicas.
                     format: int32
                     type: integer
                 required:
@@ -3958,73 +4002,77 @@ spec:
                 - partitions
                 type: object
               observedGeneration:
-                description: Generation of the spec that this status is about.
+                description: Generation of the spec that this status reflects.
                 format: int64
                 nullable: true
                 type: integer
               phase:
-                description: "One word: Pending, Creating, Restoring, Following, Running (all is as the spec says), Updating, Rebalancing, Degraded or Paused."
+                description: |-
+                  Summary of the cluster's state: Pending, Creating, Restoring, Following (a standby), Running (matches the spec), Updating,
+                  Rebalancing, Degraded or Paused.
                 nullable: true
                 type: string
               readyReplicas:
                 default: 0
-                description: Pods that are ready.
+                description: Number of ready pods.
                 format: int32
                 type: integer
               rebalance:
-                description: The rebalance under way.
+                description: The rebalance in progress.
                 nullable: true
                 properties:
                   blockedBy:
-                    description: What holds it back now.
+                    description: What the rebalance is currently waiting for.
                     items:
                       type: string
                     type: array
                   bytesBefore:
-                    description: Bytes stored on all nodes when it began.
+                    description: Bytes stored on all nodes when the rebalance started.
                     format: int64
                     type: integer
                   bytesMinimum:
-                    description: The least that any plan as balanced could move, estimated likewise.
+                    description: >-
+                      Estimated minimum number of bytes that any equally balanced placement would
+                      have to move.
                     format: int64
                     type: integer
                   bytesMoved:
-                    description: Bytes copied so far, as the receiving nodes report.
+                    description: Bytes copied so far, as reported by the receiving nodes.
                     format: int64
                     type: integer
                   bytesTotal:
-                    description: Bytes that the plan moves, estimated from what was stored when it began.
+                    description: Total bytes to move, estimated from the data size when the rebalance started.
                     format: int64
                     type: integer
                   eta:
-                    description: Time left at the rate so far, such as `2m30s`.
+                    description: Estimated time remaining at the average rate so far, such as `2m30s`.
                     nullable: true
                     type: string
                   from:
-                    description: Members that held data when it began.
+                    description: Number of members that held data when the rebalance started.
                     format: int32
                     type: integer
                   partitionsLeft:
-                    description: Partitions that have yet to move.
+                    description: Number of partitions that still have to move.
                     format: int32
                     type: integer
                   since:
                     default: 0
-                    description: "Deprecated: the same under the name that it had first."
+                    description: "Deprecated: the former name of `targetEpoch`."
                     format: int64
                     type: integer
                   startedAt:
-                    description: When it began.
+                    description: Time when the rebalance started.
                     format: date-time
                     nullable: true
                     type: string
                   targetEpoch:
                     default: 0
-                    description: Epoch in which its target was set; names this rebalance.
+                    description: Ring epoch in which the target placement was set. It identifies this rebalance.
                     format: int64
                     type: integer
                   to:
-                    description: Members that will.
+                    description: Number of members that will hold data when it finishes.
                     format: int32
                     type: integer
                 required:
@@ -4038,31 +4086,33 @@ spec:
                 type: object
               replicas:
                 default: 0
-                description: Pods that exist.
+                description: Number of pods, excluding terminating ones.
                 format: int32
                 type: integer
               request:
-                description: What `kubectl annulus` has asked for last.
+                description: >-
+                  Status of the latest request from `kubectl annulus backup`, `backups` or
+                  `restore`.
                 nullable: true
                 properties:
                   id:
-                    description: Which request.
+                    description: ID of the request.
                     type: string
                   job:
                     default:
                       phase: Waiting
-                    description: How far it is.
+                    description: Status of the request's Job.
                     properties:
                       afterLoss:
-                        description: Whether it is a backup that was made while data was lost.
+                        description: Whether the backup was taken while the cluster reported data loss.
                         type: boolean
                       bytes:
-                        description: Bytes written to, or read from, the place of the backups.
+                        description: Bytes written to or read from the backup location.
                         format: int64
                         nullable: true
                         type: integer
                       finishedAt:
-                        description: When it ended.
+                        description: Time when the Job finished.
                         format: date-time
                         nullable: true
                         type: string
@@ -4070,22 +4120,22 @@ spec:
                         description: Name of the Job.
                         type: string
                       kept:
-                        description: Keys that were there, and were left as they are.
+                        description: Number of keys that were not restored because they already existed.
                         format: int64
                         nullable: true
                         type: integer
                       keys:
-                        description: Keys copied so far.
+                        description: Number of keys copied so far.
                         format: int64
                         nullable: true
                         type: integer
                       keysTotal:
-                        description: Keys that there are to copy, as far as that is known.
+                        description: Total number of keys to copy, if known.
                         format: int64
                         nullable: true
                         type: integer
                       message:
-                        description: What it waits for, or why it failed.
+                        description: Details, such as what the Job is waiting for or why it failed.
                         nullable: true
                         type: string
                       name:
@@ -4102,17 +4152,19 @@ spec:
                         - Failed
                         type: string
                       skipped:
-                        description: Keys that could not be restored.
+                        description: Number of keys that could not be restored.
                         format: int64
                         nullable: true
                         type: integer
                       startedAt:
-                        description: When it began.
+                        description: Time when the Job started.
                         format: date-time
                         nullable: true
                         type: string
                       takenOver:
-                        description: Which cluster has taken over from this one, as a backup has found.
+                        description: >-
+                          The standby that has been promoted to replace this cluster, if this backup
+                          found its failover marker.
                         nullable: true
                         type: string
                     type: object
@@ -4120,31 +4172,33 @@ spec:
                 - id
                 type: object
               restore:
-                description: The restore that the cluster began with.
+                description: Status of the initial restore from `spec.restore`.
                 nullable: true
                 properties:
                   clientsWait:
                     default: false
-                    description: "Whether the Service for clients selects no pod until everything is restored: so it is in clusters that began with it."
+                    description: |-
+                      Whether clients are blocked until the restore completes: the client Service selects no pods until then. True if the
+                      cluster was created with `spec.restore`.
                     type: boolean
                   from:
-                    description: What is restored.
+                    description: Source of the restore.
                     type: string
                   job:
                     default:
                       phase: Waiting
-                    description: How far it is.
+                    description: Status of the restore Job.
                     properties:
                       afterLoss:
-                        description: Whether it is a backup that was made while data was lost.
+                        description: Whether the backup was taken while the cluster reported data loss.
                         type: boolean
                       bytes:
-                        description: Bytes written to, or read from, the place of the backups.
+                        description: Bytes written to or read from the backup location.
                         format: int64
                         nullable: true
                         type: integer
                       finishedAt:
-                        description: When it ended.
+                        description: Time when the Job finished.
                         format: date-time
                         nullable: true
                         type: string
@@ -4152,22 +4206,22 @@ spec:
                         description: Name of the Job.
                         type: string
                       kept:
-                        description: Keys that were there, and were left as they are.
+                        description: Number of keys that were not restored because they already existed.
                         format: int64
                         nullable: true
                         type: integer
                       keys:
-                        description: Keys copied so far.
+                        description: Number of keys copied so far.
                         format: int64
                         nullable: true
                         type: integer
                       keysTotal:
-                        description: Keys that there are to copy, as far as that is known.
+                        description: Total number of keys to copy, if known.
                         format: int64
                         nullable: true
                         type: integer
                       message:
-                        description: What it waits for, or why it failed.
+                        description: Details, such as what the Job is waiting for or why it failed.
                         nullable: true
                         type: string
                       name:
@@ -4184,24 +4238,26 @@ spec:
                         - Failed
                         type: string
                       skipped:
-                        description: Keys that could not be restored.
+                        description: Number of keys that could not be restored.
                         format: int64
                         nullable: true
                         type: integer
                       startedAt:
-                        description: When it began.
+                        description: Time when the Job started.
                         format: date-time
                         nullable: true
                         type: string
                       takenOver:
-                        description: Which cluster has taken over from this one, as a backup has found.
+                        description: >-
+                          The standby that has been promoted to replace this cluster, if this backup
+                          found its failover marker.
                         nullable: true
                         type: string
                     type: object
                   upTo:
                     description: |-
-                      Of a cluster that follows another one: it holds everything that was acknowledged there before this time, and nothing that had been
-                      deleted by then.
+                      Recovery point of a standby cluster. The standby contains every write and every deletion that the primary acknowledged
+                      before this time.
                     format: date-time
                     nullable: true
                     type: string
@@ -4209,19 +4265,21 @@ spec:
                 - from
                 type: object
               ring:
-                description: The ring that is published.
+                description: The currently published ring.
                 nullable: true
                 properties:
                   epoch:
-                    description: "Version of the ring document. Above zero: this cluster has a ring, and another is never made for it."
+                    description: |-
+                      Version of the ring, which increases with each change. Once it is above zero, the operator never creates a new ring for
+                      this cluster.
                     format: int64
                     type: integer
                   members:
-                    description: Members of the ring, the leaving ones included.
+                    description: Number of ring members, including those that are leaving.
                     format: int32
                     type: integer
                   partitions:
-                    description: Number of partitions Q.
+                    description: Number of ring partitions (Q).
                     format: int32
                     type: integer
                 required:
@@ -4234,22 +4292,22 @@ spec:
                 nullable: true
                 type: string
               volumeSize:
-                description: Size of the largest volume. `spec.storage.size` cannot go below it.
+                description: Size of the largest volume. `spec.storage.size` cannot be set below it.
                 nullable: true
                 type: string
               volumes:
-                description: The volume of each member of the ring, as it was when its node last answered.
+                description: The volume of each ring member, recorded when its node last responded.
                 items:
-                  description: The volume of a member of the ring.
+                  description: The volume of a ring member.
                   properties:
                     incarnation:
-                      description: Identity of its data directory.
+                      description: ID of the node's data directory.
                       type: string
                     node:
                       description: Name of the node.
                       type: string
                     volume:
-                      description: The PersistentVolume.
+                      description: Name of the PersistentVolume.
                       type: string
                   required:
                   - incarnation
@@ -4258,7 +4316,7 @@ spec:
                   type: object
                 type: array
               waiting:
-                description: Everything that waits, and for what.
+                description: What the operator is currently waiting for, with one message per reason.
                 items:
                   type: string
                 type: array

@@ -37,22 +37,24 @@ spec:
     schema:
       openAPIV3Schema:
         description: >-
-          A user of a KeyValueCluster. Applications connect by what is in its Secret,
+          A user of a KeyValueCluster. Its connection details are in the Secret
           `NAME-kvuser`.
         properties:
           spec:
-            description: Who may log in to a cluster, and what it may do there.
+            description: The cluster that the user can log in to, and the user's permissions.
             properties:
               cluster:
-                description: The cluster that it may log in to.
+                description: The cluster that the user can log in to.
                 properties:
                   name:
-                    description: Its name.
+                    description: Name of the KeyValueCluster.
                     maxLength: 40
                     minLength: 1
                     type: string
                   namespace:
-                    description: "Its namespace, which has to be in `spec.auth.namespaces` of the cluster. Absent: that of the user."
+                    description: |-
+                      Namespace of the KeyValueCluster. If it differs from the user's namespace, the cluster must list the user's namespace in
+                      `spec.auth.namespaces`. Default: the user's namespace.
                     maxLength: 63
                     minLength: 1
                     nullable: true
@@ -62,8 +64,8 @@ spec:
                 type: object
               rules:
                 description: |-
-                  Keys, channels and commands that it may use, as in a Redis ACL file: `~shop:* &shop:* +@all -@dangerous`. Changes take effect
-                  within two minutes, without a restart.
+                  Keys, channels and commands that the user may access, as Redis ACL rules, such as `~shop:* &shop:* +@all -@dangerous`.
+                  Changes take effect within two minutes, without a restart.
                 maxLength: 4096
                 minLength: 1
                 type: string
@@ -82,11 +84,13 @@ spec:
           status:
             default:
               observedGeneration: -1
-            description: Whether the user works.
+            description: Observed state of the user.
             nullable: true
             properties:
               conditions:
-                description: "Ready: all nodes let it in, with these rules and the password in the Secret."
+                description: |-
+                  The only condition is Ready. It is true when all nodes accept the user, with the current rules and the password in the
+                  Secret.
                 items:
                   description: >-
                     Condition contains details for one aspect of the current state of this API
@@ -134,14 +138,14 @@ spec:
                   type: object
                 type: array
               observedGeneration:
-                description: Generation of the spec that this status is about.
+                description: Generation of the spec that this status reflects.
                 format: int64
                 nullable: true
                 type: integer
               secretName:
-                description: >-
-                  Secret with `REDIS_URL`, its parts `host`, `port`, `user` and `password`, and
-                  `ca.crt` for TLS. To change the password, delete it.
+                description: |-
+                  Name of the Secret with the connection details: `REDIS_URL`, its parts `host`, `port`, `user` and `password`, and `ca.crt`
+                  for TLS. Delete the Secret to rotate the password.
                 nullable: true
                 type: string
             type: object
