@@ -94,12 +94,16 @@ docs: ## Rustdoc has nothing to say of programs either
 SYSTEM_TESTS := differential:: from_redis:: full_disk:: in_the_order_of_redis many_connections every_wish_while_every_change_runs any_story walks:: released::data:: \
 	a_restore_that_failed_begins one_large_collection two_nodes_that_lose_their_disks any_change_at_any_moment \
 	a_bug_that_is_put_in
+SHORT_TESTS := --tests -- $(addprefix --skip ,$(SYSTEM_TESTS))
+# These saturate the CPU and allow no request to time out, so no other test runs beside them.
+EXCLUSIVE_TESTS := atomic::
 # Most tests wait more than they compute, so a few processors run more of them at a time than they are.
 unit: export RUST_TEST_THREADS := $(or $(RUST_TEST_THREADS),$(shell nproc | awk '{print ($$1 > 4 ? $$1 : 4)}'))
 
 .PHONY: unit
 unit: ## Unit, property and process tests: all that take short, or those that Cargo is told to run by ONLY="--test processes dev::"
-	$(TEST) --no-fail-fast $(or $(ONLY),--tests -- $(addprefix --skip ,$(SYSTEM_TESTS)))
+	$(TEST) --no-fail-fast $(or $(ONLY),$(SHORT_TESTS) --skip $(EXCLUSIVE_TESTS))
+	$(if $(ONLY),,$(TEST) --no-fail-fast $(SHORT_TESTS) $(EXCLUSIVE_TESTS))
 
 .PHONY: unit-system
 unit-system: ## Those that take long, need 20,000 open files, or compare with redis-server, which is installed
