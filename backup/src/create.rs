@@ -7,7 +7,7 @@ use crate::file::OpenFile;
 use crate::folder::is_of_backup;
 use crate::follow::Takeover;
 use crate::keep::{Keep, Sorted};
-use crate::manifest::{backups, name_at, rfc3339, unfinished};
+use crate::manifest::{Listing, name_at, rfc3339, unfinished};
 use crate::progress::{Phase, Progress};
 use crate::reader::{LOOK_PAUSE, Reader, no_ring, span_slots};
 use crate::under_way::{self, MOVES_NOT_KEPT};
@@ -296,9 +296,14 @@ async fn remove_needless(to: &Folder, newest: &Manifest, keep: Keep) -> Result<O
     let files = files.map_err(|error| format!("the backup is complete, but it was not tidied up: {error}"))?;
     let files = files.iter().filter(|name| is_of_backup(name) && !newest.names(name));
     let files: Vec<_> = files.map(|name| (folder.child(name), false)).collect();
-    let all = if keep == Keep::default() { Ok(Vec::new()) } else { backups(to).await };
-    let all = all.map_err(|error| format!("the backup is complete, but no older one was removed: {error}"))?;
-    let Sorted { needless: old, spared } = keep.sort(&all, newest);
+    let not_removed = |error: Error| format!("the backup is complete, but no older one was removed: {error}");
+    let all = if keep == Keep::default() { Ok(Listing::default()) } else { Listing::read(to).await };
+    let Listing { backups, unreadable } = all.map_err(not_removed)?;
+    let Sorted { needless: old, spared, before_loss } = keep.sort(&backups, newest);
+    if let Some(last) = before_loss.filter(|last| !last.before_loss) {
+        let marked = Manifest { before_loss: true, ..last.clone() };
+        marked.write(&to.child(&last.name)).await.map_err(not_removed)?;
+    }
     for Manifest { name, began_at, keys, .. } in &old {
         tracing::info!(
             name,
@@ -318,7 +323,9 @@ async fn remove_needless(to: &Folder, newest: &Manifest, keep: Keep) -> Result<O
     let spared: Vec<String> =
         spared.iter().map(|old| format!("{} of {} with {} keys", old.name, old.began_at, old.keys)).collect();
     let why = "kept longer than asked for, since newer backups may lack data";
-    Ok((!spared.is_empty()).then(|| format!("{}: {why}", spared.join(", "))))
+    let spared = (!spared.is_empty()).then(|| format!("{}: {why}", spared.join(", ")));
+    let unreadable = unreadable.first().map(|(name, error)| format!("{name} was left as it is: {error}"));
+    Ok(spared.into_iter().chain(unreadable).reduce(|one, other| format!("{one}; {other}")))
 }
 
 /// Reads the remaining hash slots, several spans ahead of the writer. After a failure it does not read ahead: a node aborts an

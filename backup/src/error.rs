@@ -14,6 +14,9 @@ pub enum Error {
     /// The operation is invalid, and a retry would fail too.
     #[error("{0}")]
     Invalid(String),
+    /// The credentials or the encryption key in the environment do not work. A process with newer ones may succeed.
+    #[error("{0}")]
+    Credentials(String),
     /// A file is corrupt or missing.
     #[error("{file} is damaged: {why}")]
     Damaged {
@@ -38,7 +41,7 @@ impl Error {
     #[must_use]
     pub fn is_final(&self) -> bool {
         match self {
-            Self::Invalid(_) | Self::Damaged { .. } => true,
+            Self::Invalid(_) | Self::Credentials(_) | Self::Damaged { .. } => true,
             Self::Store(error) => is_final(error),
             Self::Upload(error) => lacks_room(error),
             Self::Cluster(_) => false,

@@ -128,7 +128,7 @@ impl Folder {
         match again(|| async { self.store.get(&self.path).await?.bytes().await }).await {
             Ok(found) => Ok(Some(found)),
             Err(object_store::Error::NotFound { .. }) => Ok(None),
-            Err(error @ object_store::Error::PermissionDenied { .. }) => Err(Error::Invalid(format!(
+            Err(error @ object_store::Error::PermissionDenied { .. }) => Err(Error::Credentials(format!(
                 "{}. A store says so of a file that is not there, too, unless the credentials may list the bucket",
                 say(&error)
             ))),

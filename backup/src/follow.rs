@@ -4,7 +4,7 @@
 
 use crate::cluster::Cluster;
 use crate::keep::latest;
-use crate::manifest::{backups, rfc3339};
+use crate::manifest::{Listing, rfc3339};
 use crate::note::{Followed, Note, noted, uid_of};
 use crate::progress::{Phase, Progress};
 use crate::restore::{RestoreOptions, Source, catch_up};
@@ -38,8 +38,10 @@ pub(crate) async fn follow(
             Ok(Some(_)) => has_begun = true,
             Ok(None) => return Err(Error::Invalid(progress.report().message)),
             Err(error) if error.is_final() && !has_begun => return Err(error),
-            // Exit with a transient error: the Secret may have new credentials by now, which the next process will get.
-            Err(error @ Error::Store(_)) if error.is_final() => return Err(Error::Cluster(error.to_string())),
+            // The credentials may have been rotated. Only a new pod reads the Secret again, so this one exits with a retryable error.
+            Err(error @ (Error::Store(_) | Error::Credentials(_))) if error.is_final() => {
+                return Err(Error::Cluster(error.to_string()));
+            }
             Err(error) => {
                 tracing::warn!(%error, "trying again");
                 progress.update(|report| (report.phase, report.message) = (Phase::Waiting, error.to_string()));
@@ -73,7 +75,9 @@ pub(crate) async fn next(
         return Ok((!is_there).then_some(named));
     }
     let all = all_at(folder);
-    let found = backups(&all).await?;
+    let listing = Listing::read(&all).await?;
+    let unreadable = listing.newer_unreadable(&all).await?;
+    let found = listing.backups;
     let source = |backup: &Manifest| Some(Source::Backup(all.child(&backup.name), Box::new(backup.clone())));
     // Ignore the standby's history if the directory is a different one and has no backups of the same primary, because its name
     // may be mistyped.
@@ -83,6 +87,7 @@ pub(crate) async fn next(
     let followed = followed.filter(is_of_first);
     let is_whole = followed.is_some_and(|followed| followed.is_whole);
     let Choice { backup, passed_over } = choose(&found, followed, now_ms);
+    let passed_over = passed_over.or(unreadable);
     progress.update(|report| {
         (report.phase, report.message) = match &passed_over {
             Some(why) => (Phase::Waiting, why.clone()),

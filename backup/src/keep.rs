@@ -19,6 +19,8 @@ pub(crate) struct Sorted<'a> {
     pub(crate) needless: Vec<&'a Manifest>,
     /// Backups that the policy does not cover, but that are retained because they may contain data that newer ones lack.
     pub(crate) spared: Vec<&'a Manifest>,
+    /// The last backup from before the latest loss. It stays.
+    pub(crate) before_loss: Option<&'a Manifest>,
 }
 
 impl Keep {
@@ -28,7 +30,8 @@ impl Keep {
     ///
     /// After an undetected data loss, newer backups are worth less than older ones. The backup that a restore of the latest would
     /// choose is therefore retained, and so is the newest one with more than twice as many keys as `made`. While a detected loss
-    /// is unconfirmed, all backups from before it are retained, because an earlier one may have more data.
+    /// is unconfirmed, all backups from before it are retained, because an earlier one may have more data. After the confirmation,
+    /// only the last of them is retained.
     pub(crate) fn sort<'a>(self, all: &'a [Manifest], made: &'a Manifest) -> Sorted<'a> {
         if self == Self::default() {
             return Sorted::default();
@@ -38,8 +41,10 @@ impl Keep {
         };
         let own: Vec<&Manifest> = std::iter::once(made).chain(all.iter().filter(is_older)).collect();
         let larger = own.iter().copied().filter(|backup| backup.keys > made.keys.saturating_mul(2));
-        let spared = [latest(own.iter().copied()), latest(larger)];
-        let (mut days, mut sorted) = (BTreeSet::new(), Sorted::default());
+        let loss = own.iter().position(|backup| backup.after_loss || backup.before_loss);
+        let before_loss = loss.and_then(|at| latest(own[at..].iter().copied())).filter(|last| !last.after_loss);
+        let spared = [latest(own.iter().copied()), latest(larger), before_loss];
+        let (mut days, mut sorted) = (BTreeSet::new(), Sorted { before_loss, ..Sorted::default() });
         for (at, backup) in own.into_iter().enumerate() {
             let is_last_of_day = days.insert(backup.began_at.get(..10)) && days.len() <= self.days.unwrap_or(0);
             if at < self.newest.unwrap_or(1).max(1) || is_last_of_day {
@@ -104,6 +109,7 @@ mod tests {
                 "06.03=9 05.03=9",
             ),
             ("not what a loss has left", two, "09.03=0 08.03=9! 07.03=9! 06.03=9", "07.03=9!", "06.03=9"),
+            ("also after the confirmation", two, "09.03=9 08.03=9! 07.03=9 06.03=9", "06.03=9", "07.03=9"),
             ("others are not counted", two, "09.03=5 08.03=5* 07.03=5 06.03=5* 05.03=5", "05.03=5", ""),
             (
                 "one of each day",

@@ -5,7 +5,7 @@ use crate::file::{Received, read_whole};
 use crate::folder::{MANIFEST, UNFINISHED};
 use crate::reader::SPAN_SLOTS_MAX;
 use crate::{Cut, Error, Folder};
-use futures::{StreamExt, TryStreamExt};
+use futures::StreamExt;
 use serde::{Deserialize, Serialize};
 use std::io::Read;
 use std::time::{Duration, UNIX_EPOCH};
@@ -64,6 +64,10 @@ pub struct Manifest {
     /// also taken after the loss, although earlier versions did not mark them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lost_at: Option<String>,
+    /// Whether it is the last backup from before a loss. A later backup sets this, so that retention still knows it once the backups that
+    /// were made during the loss are gone.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub before_loss: bool,
     /// Number of keys, excluding those that exist only to hold [moved data](annulus_redis::rdb::Taken), whose number is no
     /// indication of data loss.
     pub keys: u64,
@@ -175,9 +179,8 @@ impl Manifest {
 /// # Errors
 /// [`Error`].
 pub async fn backups(folder: &Folder) -> Result<Vec<Manifest>, Error> {
-    let mut found = read_each(folder, |place| async move { Manifest::read(&place).await }).await?;
-    found.sort_by(|one, other| (&other.began_at, &other.name).cmp(&(&one.began_at, &one.name)));
-    Ok(found)
+    let Listing { backups, unreadable } = Listing::read(folder).await?;
+    unreadable.into_iter().next().map_or(Ok(backups), |(_, error)| Err(error))
 }
 
 /// Lists the incomplete backups in `folder`.
@@ -189,21 +192,58 @@ pub(crate) async fn unfinished(folder: &Folder) -> Result<Vec<Manifest>, Error> 
             Some(_) => Ok(None),
         }
     };
-    read_each(folder, read).await
+    Ok(Listing::read_with(folder, read).await?.backups)
 }
 
-/// Reads the manifest in each subdirectory, and sets its name to the subdirectory's current name.
-async fn read_each<F>(folder: &Folder, read: impl Fn(Folder) -> F) -> Result<Vec<Manifest>, Error>
-where
-    F: Future<Output = Result<Option<Manifest>, Error>>,
-{
-    let names = folder.folders().await?;
-    let all = futures::stream::iter(names).map(|name| {
-        let read = read(folder.child(&name));
-        async move { Ok::<_, Error>(read.await?.map(|found| Manifest { name, ..found })) }
-    });
-    let found: Vec<Option<Manifest>> = all.buffer_unordered(READ_AT_ONCE).try_collect().await?;
-    Ok(found.into_iter().flatten().collect())
+/// The backups in a folder, for unattended work that one bad manifest must not stop.
+#[derive(Default)]
+pub(crate) struct Listing {
+    /// Newest first, each with the current name of its subdirectory.
+    pub(crate) backups: Vec<Manifest>,
+    /// The names of backups whose manifests are corrupt, forbidden or of a later format, with the reasons.
+    pub(crate) unreadable: Vec<(String, Error)>,
+}
+
+impl Listing {
+    /// Lists the finished backups. Fails if there are unreadable manifests and no others.
+    pub(crate) async fn read(folder: &Folder) -> Result<Self, Error> {
+        let mut listing = Self::read_with(folder, |place| async move { Manifest::read(&place).await }).await?;
+        match listing.unreadable.pop_if(|_| listing.backups.is_empty()) {
+            Some((_, error)) => Err(error),
+            None => Ok(listing),
+        }
+    }
+
+    async fn read_with<F>(folder: &Folder, read: impl Fn(Folder) -> F) -> Result<Self, Error>
+    where
+        F: Future<Output = Result<Option<Manifest>, Error>>,
+    {
+        let all = futures::stream::iter(folder.folders().await?).map(|name| {
+            let read = read(folder.child(&name));
+            async move { (name, read.await) }
+        });
+        let mut listing = Self::default();
+        for (name, read) in all.buffer_unordered(READ_AT_ONCE).collect::<Vec<_>>().await {
+            match read {
+                Ok(found) => listing.backups.extend(found.map(|found| Manifest { name, ..found })),
+                Err(error) if error.is_final() => listing.unreadable.push((name, error)),
+                Err(error) => return Err(error),
+            }
+        }
+        listing.backups.sort_by(|one, other| (&other.began_at, &other.name).cmp(&(&one.began_at, &one.name)));
+        Ok(listing)
+    }
+
+    /// Describes an unreadable backup that may be newer than all readable ones, judging by when its files were written.
+    pub(crate) async fn newer_unreadable(&self, folder: &Folder) -> Result<Option<String>, Error> {
+        let newest = self.backups.first().map(|newest| newest.began_at.as_str()).unwrap_or_default();
+        for (name, error) in &self.unreadable {
+            if rfc3339(folder.child(name).written_ms().await?).as_str() >= newest {
+                return Ok(Some(format!("backup {name} is skipped, and may be the newest: {error}")));
+            }
+        }
+        Ok(None)
+    }
 }
 
 /// Reads and verifies all files of a backup, and decrypts them if `identity` is given. Returns an error for each corrupt file.

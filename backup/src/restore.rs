@@ -351,7 +351,7 @@ fn check_key(manifest: &Manifest, identity: Option<&Identity>) -> Result<(), Err
         return Ok(());
     }
     let found = found.map(|found| format!(", not that of {found}")).unwrap_or_default();
-    Err(Error::Invalid(format!(
+    Err(Error::Credentials(format!(
         "backup {} is encrypted for {key}: ANNULUS_BACKUP_IDENTITY has to be the secret key of that{found}",
         manifest.name
     )))

@@ -1,6 +1,7 @@
 //! A standby cluster that applies the primary's backups and is then promoted, with rings of real processes.
 
 use crate::backup::{as_guest, connect, everything, fill, guest, guest_with, report, set_all};
+use annulus_tests::capacity::eventually;
 use annulus_tests::kvc::sibling_binary;
 use annulus_tests::promise::{Held, Writers, rounds};
 use annulus_tests::ring::{Ring, signal};
@@ -10,7 +11,7 @@ use rand::{Rng, SeedableRng, rngs::StdRng};
 use redis::{Commands, Connection, Value, cmd};
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
-use std::net::TcpStream;
+use std::net::{TcpListener, TcpStream};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
@@ -134,6 +135,50 @@ fn standby_applies_successive_backups_and_is_promoted() -> anyhow::Result<()> {
     ensure!(report(&made)?["takenOver"].is_string(), "{made:?}");
     ring.stop()?;
     other.stop()
+}
+
+#[test]
+fn a_corrupt_manifest_is_reported_and_does_not_stop_the_follower() -> anyhow::Result<()> {
+    let flags = ["--nodes", "1", "--replication-factor", "1", "--partitions", "16"];
+    let (ring, other, folder) = (Ring::start(&flags)?, Ring::start(&flags)?, tempfile::tempdir()?);
+    let url = format!("file://{}", folder.path().display());
+    let _: () = connect(&ring, 0)?.set("key", "value")?;
+    ensure!(guest(&ring, &["backup", "--to", &url, "--name", "first"])?.status.success());
+    std::fs::create_dir(folder.path().join("corrupt"))?;
+    std::fs::write(folder.path().join("corrupt/manifest.json"), "{")?;
+    let follower = Follower::start(&other, &url)?;
+    follower.wait_for(&url, "first")?;
+    follower.wait("the report", |said| said["message"].to_string().contains("corrupt/manifest.json"))?;
+    ensure!(guest(&ring, &["backup", "--to", &url, "--name", "second"])?.status.success());
+    follower.wait_for(&url, "second")?;
+    follower.wait("the end of the report", |said| said["phase"] == "Running").map(drop)
+}
+
+/// Kubernetes then starts another pod, which reads the Secret again.
+#[test]
+fn a_follower_exits_with_a_retryable_error_when_its_credentials_are_refused() -> anyhow::Result<()> {
+    let flags = ["--nodes", "1", "--replication-factor", "1", "--partitions", "16"];
+    let (ring, other, folder) = (Ring::start(&flags)?, Ring::start(&flags)?, tempfile::tempdir()?);
+    let url = format!("file://{}", folder.path().display());
+    ensure!(guest(&ring, &["backup", "--to", &url, "--name", "first"])?.status.success());
+    Follower::start(&other, &url)?.wait_for(&url, "first")?;
+
+    let bucket = TcpListener::bind("127.0.0.1:0")?;
+    let endpoint = format!("http://{}", bucket.local_addr()?);
+    std::thread::spawn(move || {
+        for mut request in bucket.incoming().flatten() {
+            let _ = request.read(&mut [0; 8192]);
+            let _ = request.write_all(b"HTTP/1.1 403 Forbidden\r\ncontent-length: 0\r\nconnection: close\r\n\r\n");
+        }
+    });
+    let mut command = Command::new(sibling_binary("annulus-node")?);
+    command.envs([("AWS_ENDPOINT", endpoint.as_str()), ("AWS_ALLOW_HTTP", "true")]);
+    command.envs([("AWS_ACCESS_KEY_ID", "revoked"), ("AWS_SECRET_ACCESS_KEY", "revoked")]);
+    let words = ["restore", "--from", "s3://backups/demo", "--follow", "--anew"];
+    let mut follower = Follower { program: as_guest(&mut command, &other, &words)?.spawn()?, port: 0 };
+    let ended = eventually(Duration::from_secs(60), || follower.program.try_wait()?.context("it still runs"))?;
+    ensure!(ended.code() == Some(1), "it ended with {ended}");
+    Ok(())
 }
 
 /// Models a restore into an empty cluster that clients already use: its pod is evicted, and the next pod resumes it.

@@ -256,6 +256,22 @@ async fn foreign_manifest_is_ignored_and_corrupt_manifest_is_reported() {
 }
 
 #[tokio::test]
+async fn retention_spares_the_last_backup_before_a_loss_and_passes_over_a_corrupt_manifest() {
+    let (place, to) = folder();
+    std::fs::create_dir(place.path().join("corrupt")).unwrap();
+    std::fs::write(place.path().join("corrupt/manifest.json"), "{").unwrap();
+    let (cluster, keep) = (cluster(-1, Duration::ZERO), Keep { newest: Some(1), days: None });
+    for name in ["old", "before", "during", "confirmed", "later"] {
+        cluster.0.now_ms.fetch_add(60_000, Relaxed);
+        let options = Options { keep, after_loss: name == "during", file_bytes: 1 << 20, ..options(name) };
+        create(cluster.clone(), &to, &options, &Progress::default()).await.unwrap();
+    }
+    let left: BTreeSet<OsString> =
+        std::fs::read_dir(place.path()).unwrap().map(|entry| entry.unwrap().file_name()).collect();
+    assert_eq!(left, ["before", "corrupt", "later"].map(OsString::from).into());
+}
+
+#[tokio::test]
 async fn corrupt_files_are_reported_by_name() {
     let (place, to) = folder();
     let manifest = create(cluster(-1, Duration::ZERO), &to, &options("one"), &Progress::default()).await.unwrap();
