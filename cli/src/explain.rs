@@ -74,7 +74,7 @@ fn meaning(phase: &str) -> &'static str {
         }
         "Rebalancing" => "data moves to where the ring wants it, while reads and writes go on",
         "Degraded" => {
-            "a node does not answer, or a person has to act; reads and writes go on where enough replicas answer"
+            "a node does not answer, a part of the spec is refused, or an administrator has to act; reads and writes go on where enough replicas answer"
         }
         "Paused" => "spec.paused is set: the operator watches and changes nothing",
         _ => "the operator has not begun with it",

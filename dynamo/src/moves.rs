@@ -17,7 +17,7 @@ pub use progress::{Progress, landing, progress};
 pub use proof::{Certificate, NotYet, may_go};
 
 use crate::preference::MemberIndex;
-use crate::ring::{COPY_BYTES_PER_SECOND, LEVEL_NEWEST, Member, Quorums, Ring};
+use crate::ring::{COPY_BYTES_PER_SECOND, LEVEL_NEWEST, Member, Policy, Quorums, Ring};
 use crate::token::PartitionCount;
 use std::collections::{BTreeMap, BTreeSet};
 use uuid::Uuid;
@@ -36,6 +36,8 @@ pub struct DesiredRing {
     pub members: Vec<Wanted>,
     /// Maximum rate at which each node sends, and receives, copied data, in bytes per second.
     pub copy_bytes_per_second: u64,
+    /// How nodes treat the writes of clients, if the level allows it.
+    pub policy: Policy,
     /// Incarnations that no longer exist: their pod was removed after the node proved that this was safe, or their volume was
     /// destroyed. They are removed from the document as soon as they are in no list.
     pub gone: BTreeSet<Uuid>,
@@ -67,6 +69,7 @@ impl Default for DesiredRing {
             quorums: Quorums::default(),
             members: Vec::new(),
             copy_bytes_per_second: COPY_BYTES_PER_SECOND,
+            policy: Policy::default(),
             gone: BTreeSet::new(),
         }
     }

@@ -37,6 +37,12 @@ pub const LEVEL_SINGLE_TIMESTAMP: u32 = LEVEL_SHARDS;
 /// The data level from which transactions across hash slots are [atomic](crate::transaction#several-slots).
 pub const LEVEL_ATOMIC: u32 = LEVEL_SHARDS;
 
+/// The level from which a document may have a [`Policy`]. Earlier releases refuse fields that they do not know.
+pub const LEVEL_POLICY: u32 = LEVEL_SHARDS;
+
+/// The level from which small hashes record the order in which their fields were added. Earlier releases would not update it.
+pub const LEVEL_FIELD_ORDER: u32 = LEVEL_SHARDS;
+
 /// The highest data level that this release can read.
 pub const LEVEL_NEWEST: u32 = LEVEL_SHARDS;
 
@@ -56,6 +62,8 @@ pub struct Ring {
     pub quorums: Quorums,
     /// Maximum rate at which each node sends, and receives, copied data, in bytes per second.
     pub copy_bytes_per_second: u64,
+    /// How nodes treat the writes of clients.
+    pub policy: Policy,
     /// Key of the `SipHash` that spreads keys inside a hash slot.
     pub hash_key: HashKey,
     /// All members, including leaving ones, by ascending [`Member::index`].
@@ -79,6 +87,65 @@ pub struct Quorums {
     pub sloppy: bool,
 }
 
+/// How nodes treat the writes of clients. It is in the document so that a change reaches all nodes without a restart.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Policy {
+    /// Whether client writes are refused, as in a standby cluster. Restores still write.
+    #[serde(default, skip_serializing_if = "document::is_false")]
+    pub read_only: bool,
+    /// How nodes free space for writes. `None`: writes are refused when the disks are full.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub eviction: Option<Eviction>,
+}
+
+/// When nodes evict keys, and which.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Eviction {
+    /// Which keys go first.
+    pub order: EvictionOrder,
+    /// The share of its usable disk space that a node's live data may take.
+    pub threshold_percent: u8,
+    /// The size of a volume, for file systems that are larger because volumes share them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub volume_bytes: Option<u64>,
+}
+
+/// Which keys are evicted first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum EvictionOrder {
+    /// Only keys with an expiry, those that expire soonest first.
+    VolatileTtl,
+    /// Any key, the least recently modified first.
+    AllkeysLrm,
+}
+
+impl Policy {
+    /// The policy as far as a document of this level can hold it.
+    #[must_use]
+    pub fn at_level(self, level: u32) -> Self {
+        if level >= LEVEL_POLICY { self } else { Self::default() }
+    }
+}
+
+impl Eviction {
+    /// The default threshold. The rest is room for garbage, which keeps compaction cheap.
+    pub const THRESHOLD_PERCENT: u8 = 70;
+}
+
+impl EvictionOrder {
+    /// The value of `maxmemory-policy` in Redis.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::VolatileTtl => "volatile-ttl",
+            Self::AllkeysLrm => "allkeys-lrm",
+        }
+    }
+}
+
 impl Default for Ring {
     /// A ring with no members or partitions.
     fn default() -> Self {
@@ -89,6 +156,7 @@ impl Default for Ring {
             created_at_level: Some(LEVEL_NEWEST),
             quorums: Quorums::default(),
             copy_bytes_per_second: COPY_BYTES_PER_SECOND,
+            policy: Policy::default(),
             hash_key: HashKey([0; 16]),
             members: Vec::new(),
             partitions: Vec::new(),

@@ -190,6 +190,7 @@ fn ring(noise: &mut Noise) -> Ring {
         level: if noise.one_in(2) { 1 } else { 2 },
         created_at_level: None,
         copy_bytes_per_second: noise.number(),
+        policy: dynamo::ring::Policy { read_only: noise.one_in(2), eviction: None },
         hash_key: HashKey([7; 16]),
         members,
         partitions: (0..16).map(|_| placement(noise)).collect(),

@@ -2,7 +2,7 @@
 //!
 //! The status records that a one-off operation has started or completed, so deleting its Job does not repeat it.
 
-use crate::build::{self, BUILT_FROM, Defaults, Purpose, RequestError};
+use crate::build::{self, BUILT_FROM, Defaults, PROGRESS_PORT, Purpose, RequestError};
 use crate::crd::{
     BackupStatus, JobPhase, JobStatus, KeyValueCluster, KeyValueClusterStatus, RequestStatus, RestoreStatus,
 };
@@ -10,6 +10,7 @@ use crate::observe::{SeenJob, SeenJobs};
 use crate::schedule;
 use annulus_planner::Reason;
 use k8s_openapi::api::batch::v1::{CronJob, Job};
+use k8s_openapi::api::networking::v1::NetworkPolicy;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
@@ -39,6 +40,8 @@ pub struct JobPlan {
     pub cron_job: Option<CronJob>,
     /// Whether to delete a `CronJob` that the spec no longer requires.
     pub remove_cron_job: bool,
+    /// The `NetworkPolicy` of the Jobs' pods, if it is due to be written. `Some(None)`: it is not wanted.
+    pub network_policy: Option<Option<NetworkPolicy>>,
     /// Jobs to create.
     pub create: Vec<Job>,
     /// Jobs to delete, by name and UID.
@@ -50,6 +53,8 @@ pub struct JobPlan {
 pub struct Asked {
     /// The backup `CronJob`.
     pub cron_job: Option<CronJob>,
+    /// The `NetworkPolicy` of the Jobs' pods.
+    pub network_policy: Option<NetworkPolicy>,
     /// The one-off Jobs.
     pub jobs: BTreeMap<Purpose, Job>,
     /// The ID and error of a request that cannot be executed.
@@ -61,7 +66,8 @@ impl Asked {
     #[must_use]
     pub fn of(cluster: &KeyValueCluster, defaults: &Defaults) -> Self {
         let (jobs, failed) = build::jobs(cluster, defaults);
-        Self { cron_job: build::cron_job(cluster, defaults), jobs, failed }
+        let network_policy = build::jobs_policy(cluster, defaults);
+        Self { cron_job: build::cron_job(cluster, defaults), network_policy, jobs, failed }
     }
 
     /// Returns whether any Job or `CronJob` is desired, so that guest credentials are needed.
@@ -103,6 +109,7 @@ pub fn plan(cluster: &KeyValueCluster, asked: &Asked, seen: &SeenJobs, has_ring:
     JobPlan {
         cron_job: asked.cron_job.clone().filter(|_| again || fingerprint != seen.cron_job),
         remove_cron_job: asked.cron_job.is_none() && seen.cron_job.is_some(),
+        network_policy: again.then(|| asked.network_policy.clone()),
         create: create.map(|(_, job)| job.clone()).collect(),
         delete: delete.chain(seen.left.iter().cloned()).collect(),
     }
@@ -168,8 +175,8 @@ impl JobReport {
     }
 
     fn restoring(&self, cluster: &KeyValueCluster) -> Option<Reason> {
-        let RestoreStatus { from, clients_wait, up_to, job } = self.restore.clone()?;
-        let has_followed = up_to.is_some();
+        let has_followed = self.restore.as_ref()?.may_have_followed();
+        let RestoreStatus { from, clients_wait, up_to, job, .. } = self.restore.clone()?;
         let said = job.message.unwrap_or_default();
         let follows = cluster.spec.restore.as_ref().is_some_and(|restore| restore.follow);
         if let Some(up_to) = up_to.filter(|_| follows && !job.phase.is_final()) {
@@ -246,7 +253,7 @@ fn begun(cluster: &KeyValueCluster) -> Option<RestoreStatus> {
     let from = cluster.spec.restore.as_ref()?.from.clone();
     let message = Some("it begins once the cluster has a ring".to_owned());
     let job = JobStatus { message, ..JobStatus::default() };
-    Some(RestoreStatus { from, clients_wait: build::clients_wait(cluster), up_to: None, job })
+    Some(RestoreStatus { from, clients_wait: build::clients_wait(cluster), job, ..RestoreStatus::default() })
 }
 
 /// Returns why an unfinished Job must be aborted, if it must. Its pod may keep running. This is harmless for a backup, which has
@@ -288,10 +295,20 @@ fn restore(cluster: &KeyValueCluster, asked: &Asked, seen: &SeenJobs) -> Option<
         let message = message.or_else(|| begun.job.message.clone());
         JobStatus { message, ..JobStatus::default() }
     };
-    let job = found.map_or_else(waiting, |found| found.status.clone());
+    let mut job = found.map_or_else(waiting, |found| found.status.clone());
+    let before = before.unwrap_or_default();
+    let follows = cluster.spec.restore.as_ref().is_some_and(|restore| restore.follow);
+    let is_reachable = found.and_then(|found| found.is_reachable).filter(|_| follows);
+    if is_reachable == Some(false) {
+        job.message.get_or_insert_with(|| {
+            format!("the operator cannot read its progress on port {PROGRESS_PORT} of its pod; if this lasts, check the network policies")
+        });
+    }
+    let unobserved = is_reachable.map_or(before.unobserved, |is_reachable| !is_reachable);
     // The recovery point remains valid while the pod that reported it is being replaced.
-    let up_to = job.up_to.clone().or_else(|| before.and_then(|before| before.up_to));
-    Some(RestoreStatus { up_to, job: JobStatus { up_to: None, ..job }, ..begun.clone() })
+    let up_to = job.up_to.take().or(before.up_to);
+    let unobserved = unobserved && job.phase != JobPhase::Succeeded;
+    Some(RestoreStatus { up_to, unobserved, job, ..begun.clone() })
 }
 
 /// Returns the status of an unfinished restore that was removed from the spec. `None` admits clients to whatever data the cluster
@@ -300,7 +317,7 @@ fn given_up_restore(before: RestoreStatus, earlier: Option<&String>) -> Option<R
     let job = match earlier {
         _ if !before.clients_wait => return None,
         // A standby may be in the middle of applying a backup, so it must stay closed.
-        _ if before.up_to.is_some() => JobStatus {
+        _ if before.may_have_followed() => JobStatus {
             phase: JobPhase::Failed,
             message: Some(
                 "spec.restore was removed while the cluster followed another one; put it back without follow, so that the newest backup is completed"

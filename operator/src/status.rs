@@ -148,7 +148,7 @@ fn phase(round: &Round<'_>, health: &Health) -> &'static str {
         // The Service was built from the previous status, so it opens only in the next reconciliation.
         Some(_) if build::clients_wait(round.cluster) && !build::follows(round.cluster) => "Restoring",
         Some(_) if rebalancing => "Rebalancing",
-        Some(_) if !health.silent.is_empty() => "Degraded",
+        Some(_) if !health.silent.is_empty() || round.invalid.is_some() => "Degraded",
         Some(_) if round.plan.waiting.iter().any(Reason::needs_help) => "Degraded",
         Some(_) if round.changes() || round.failed.is_some() || !round.plan.waiting.is_empty() => "Updating",
         Some(_) if build::follows(round.cluster) => "Following",

@@ -10,7 +10,7 @@ use crate::location::{Location, LocationError, is_name};
 use crate::quantity;
 use crate::schedule::{self, ScheduleError};
 use annulus_planner::Desired;
-use dynamo::ring::{COPY_BYTES_PER_SECOND, LEVEL_ATOMIC, LEVEL_FIRST, LEVEL_NEWEST, Quorums};
+use dynamo::ring::{COPY_BYTES_PER_SECOND, LEVEL_ATOMIC, LEVEL_FIRST, LEVEL_NEWEST, Policy, Quorums};
 use dynamo::token::PartitionCount;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::jiff::Timestamp;
@@ -203,6 +203,7 @@ pub fn validate(cluster: &KeyValueCluster, default_image: Option<&str>) -> Resul
         level: data_level(cluster)?,
         quorums,
         copy_bytes_per_second: copy_bytes_per_second(cluster)?,
+        policy: Policy { read_only: build::is_closed(cluster), eviction: None },
         zones: spec.zones.is_some(),
         zone_weights: zones.weights.into_iter().map(|(zone, weight)| (zone, weight.unsigned_abs())).collect(),
         replace_after_seconds: replace_after(spec.replace_after.as_deref())?,

@@ -3,7 +3,7 @@
 use super::{LastBackup, Loss};
 use annulus_proto::v1::{NodeStatus, standby};
 use annulus_proto::{FieldError, uuid_from};
-use dynamo::ring::{Quorums, Ring};
+use dynamo::ring::{Policy, Quorums, Ring};
 use dynamo::token::PartitionCount;
 use std::collections::{BTreeMap, BTreeSet};
 use uuid::Uuid;
@@ -28,6 +28,8 @@ pub struct Desired {
     pub quorums: Quorums,
     /// Maximum rate, in bytes per second, at which each node sends copied data, and at which it receives it.
     pub copy_bytes_per_second: u64,
+    /// How nodes treat the writes of clients.
+    pub policy: Policy,
     /// Whether placement is zone-aware. If so, a node with an unknown zone may not join.
     pub zones: bool,
     /// Weight of the nodes in each zone. The default is 1.

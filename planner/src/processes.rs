@@ -3,7 +3,7 @@
 
 use super::{Action, Desired, Objects, Observation, Observed, Pod, StoredRing, Volume, Workload};
 use annulus_proto::v1::NodeStatus;
-use dynamo::ring::{Quorums, Ring};
+use dynamo::ring::{Policy, Quorums, Ring};
 use dynamo::token::PartitionCount;
 use std::collections::{BTreeMap, BTreeSet};
 use uuid::Uuid;
@@ -56,6 +56,7 @@ impl Desired {
             level: None,
             quorums,
             copy_bytes_per_second,
+            policy: Policy::default(),
             zones: false,
             zone_weights: BTreeMap::new(),
             replace_after_seconds: 0,

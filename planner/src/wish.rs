@@ -106,8 +106,8 @@ pub(super) fn wish(
 
 /// Returns the desired ring with these members, and without gone incarnations.
 pub(super) fn of(desired: &Desired, members: Vec<Wanted>, level: u32) -> DesiredRing {
-    let Desired { partitions, quorums, copy_bytes_per_second, .. } = *desired;
-    DesiredRing { partitions, level, quorums, members, copy_bytes_per_second, gone: BTreeSet::new() }
+    let Desired { partitions, quorums, copy_bytes_per_second, policy, .. } = *desired;
+    DesiredRing { partitions, level, quorums, members, copy_bytes_per_second, policy, gone: BTreeSet::new() }
 }
 
 /// Returns the highest data level that both a node and this binary can read. Nodes of level 1 do not report a level.

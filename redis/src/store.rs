@@ -10,7 +10,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::{Actor, By, Change, Context, Object, Outcome, Payload, Refusal};
-use dynamo::ring::{LEVEL_FIRST, Quorums, RingView};
+use dynamo::ring::{LEVEL_FIRST, Policy, Quorums, RingView};
 use dynamo::token::slot;
 use futures::future::BoxFuture;
 use futures::stream::{self, StreamExt};
@@ -141,6 +141,11 @@ pub trait KeyValue: Send + Sync + 'static {
         self.ring().map_or(LEVEL_FIRST, |view| view.ring().level)
     }
 
+    /// Returns the ring's policy for client writes. Front ends enforce it.
+    fn policy(&self) -> Policy {
+        self.ring().map(|view| view.ring().policy).unwrap_or_default()
+    }
+
     /// Returns a number that is unique among everything written in the same hash slot.
     fn unique_number(&self) -> u64 {
         rand::random()
@@ -230,6 +235,9 @@ pub struct Write {
     /// Which existing values it replaces.
     pub causality: Causality,
 }
+
+/// The error for a client's write while the [policy](KeyValue::policy) is read-only.
+pub const READ_ONLY: &str = "READONLY You can't write against a read only replica. This cluster is a standby, or a standby has replaced it";
 
 /// Maximum number of concurrent store operations for one command.
 pub const OPERATIONS_MAX: usize = 256;

@@ -26,6 +26,7 @@ pub fn advance(ring: &Ring, desired: &DesiredRing, reports: &Reports) -> Result<
     next.quorums = desired.quorums;
     next.level = ring.level.max(desired.level);
     next.copy_bytes_per_second = desired.copy_bytes_per_second;
+    next.policy = desired.policy.at_level(next.level);
     let members_differ = membership::update(&mut next, desired, &mut change)?;
     if members_differ || n_differs {
         membership::retarget(&mut next, ring.epoch + 1);

@@ -28,6 +28,7 @@ pub fn create(cluster: Uuid, hash_key: HashKey, desired: &DesiredRing) -> Result
         created_at_level: Some(desired.level).filter(|level| *level >= LEVEL_ATOMIC),
         quorums: desired.quorums,
         copy_bytes_per_second: desired.copy_bytes_per_second,
+        policy: desired.policy.at_level(desired.level),
         hash_key,
         members,
         partitions: Vec::new(),

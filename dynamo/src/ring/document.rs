@@ -6,7 +6,7 @@
 
 use super::{
     COPY_BYTES_PER_SECOND, LEVEL_ATOMIC, LEVEL_FIRST, LEVEL_NEWEST, Member, PendingReplicas, Phase, Placement,
-    Quorums, Ring, Target,
+    Policy, Quorums, Ring, Target,
 };
 use crate::preference::MemberIndex;
 use crate::token::{HashKey, PartitionCount};
@@ -77,6 +77,8 @@ struct Text {
     sloppy: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     copy_bytes_per_second: Option<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    policy: Option<Policy>,
     hash_key: HashKey,
     members: Vec<Member>,
     partitions: Vec<String>,
@@ -97,6 +99,7 @@ pub fn to_json(ring: &Ring) -> String {
         w: ring.quorums.w,
         sloppy: ring.quorums.sloppy,
         copy_bytes_per_second: Some(ring.copy_bytes_per_second).filter(|rate| *rate != COPY_BYTES_PER_SECOND),
+        policy: Some(ring.policy).filter(|policy| *policy != Policy::default()),
         hash_key: ring.hash_key,
         members: ring.members.clone(),
         partitions: ring.partitions.iter().map(placement_to_text).collect(),
@@ -155,6 +158,7 @@ pub fn from_json(json: &[u8]) -> Result<Ring, DocumentError> {
         created_at_level,
         quorums,
         copy_bytes_per_second,
+        policy: text.policy.unwrap_or_default(),
         hash_key,
         members,
         partitions,

@@ -50,7 +50,7 @@ use annulus_redis::store::{
 };
 use bytes::Bytes;
 use dynamo::object::{Change, Object, Outcome};
-use dynamo::ring::RingView;
+use dynamo::ring::{Policy, RingView};
 use futures::future::BoxFuture;
 use slot::Transaction;
 use std::collections::BTreeMap;
@@ -248,6 +248,10 @@ impl KeyValue for Coordinator {
 
     fn ring(&self) -> Option<Arc<RingView>> {
         self.parts.ring.load().map(|installed| installed.view.clone())
+    }
+
+    fn policy(&self) -> Policy {
+        self.parts.ring.look(|installed| installed.view.ring().policy).unwrap_or_default()
     }
 
     fn limits(&self) -> &Limits {

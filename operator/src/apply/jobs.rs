@@ -5,6 +5,7 @@ use crate::build;
 use crate::jobs::JobPlan;
 use crate::refusal::Refusal;
 use k8s_openapi::api::batch::v1::{CronJob, Job};
+use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::ResourceExt;
 
 /// The result of applying a [`JobPlan`].
@@ -22,8 +23,13 @@ impl ActionExecutor<'_> {
     /// # Errors
     /// Fails with an [`ApplyError`]. The writes before the failed one have been applied.
     pub async fn apply_jobs(&self, plan: &JobPlan) -> Result<AppliedJobs, ApplyError> {
-        let JobPlan { cron_job, remove_cron_job, create, delete } = plan;
+        let JobPlan { cron_job, remove_cron_job, network_policy, create, delete } = plan;
         let mut applied = AppliedJobs::default();
+        match network_policy {
+            Some(Some(policy)) => drop(unless_refused(self.apply_one(policy).await, &mut applied.refused)?),
+            Some(None) => self.remove::<NetworkPolicy>(&build::jobs_policy_name(&self.cluster.name_any())).await?,
+            None => {}
+        }
         if let Some(cron_job) = cron_job {
             unless_refused(self.apply_one(cron_job).await, &mut applied.refused)?;
         }

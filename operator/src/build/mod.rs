@@ -22,7 +22,7 @@ pub use credentials::{
 };
 pub use guest::{GUEST_OF, PROGRESS_PORT, TASK, Task, knows_loss};
 pub use jobs::{Command, Purpose, REQUEST, Request, RequestError, cron_job, cron_job_name, jobs, request};
-pub use network_policy::network_policy;
+pub use network_policy::{jobs_policy, jobs_policy_name, network_policy};
 pub use pdb::pod_disruption_budget;
 pub use ring_config_map::{RING_KEY, SIGNATURE_KEY, ring_config_map, ring_config_map_name, signed_ring};
 pub use services::{

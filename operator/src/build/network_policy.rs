@@ -26,17 +26,9 @@ pub fn network_policy(cluster: &KeyValueCluster, defaults: &Defaults) -> Option<
         return None;
     }
     let name = cluster.name_any();
-    let select = |key: &str, value: &str| LabelSelector {
-        match_labels: Some(BTreeMap::from([(key.to_owned(), value.to_owned())])),
-        ..LabelSelector::default()
-    };
     let peers = NetworkPolicyPeer { pod_selector: Some(select(CLUSTER, &name)), ..NetworkPolicyPeer::default() };
     let guests = NetworkPolicyPeer { pod_selector: Some(select(GUEST_OF, &name)), ..NetworkPolicyPeer::default() };
-    let operator = NetworkPolicyPeer {
-        namespace_selector: Some(select("kubernetes.io/metadata.name", &defaults.operator_namespace)),
-        pod_selector: Some(select(OPERATOR.0, OPERATOR.1)),
-        ..NetworkPolicyPeer::default()
-    };
+    let operator = operator(defaults);
     let any_pod =
         NetworkPolicyPeer { namespace_selector: Some(LabelSelector::default()), ..NetworkPolicyPeer::default() };
     let outside = cluster.spec.service.as_ref().is_some_and(|service| service.type_ != ServiceType::ClusterIP);
@@ -61,6 +53,41 @@ pub fn network_policy(cluster: &KeyValueCluster, defaults: &Defaults) -> Option<
             ..NetworkPolicySpec::default()
         }),
     })
+}
+
+/// Name of the policy for the pods of backups and restores. No cluster can have this name.
+#[must_use]
+pub fn jobs_policy_name(cluster: &str) -> String {
+    format!("{cluster}.jobs")
+}
+
+/// The policy that lets the operator read the progress of backups and restores, also in a namespace that denies traffic by default.
+#[must_use]
+pub fn jobs_policy(cluster: &KeyValueCluster, defaults: &Defaults) -> Option<NetworkPolicy> {
+    let name = cluster.name_any();
+    let rule = NetworkPolicyIngressRule { ports: Some(ports(&["http"])), from: Some(vec![operator(defaults)]) };
+    cluster.spec.network_policy.then(|| NetworkPolicy {
+        metadata: metadata(cluster, jobs_policy_name(&name)),
+        spec: Some(NetworkPolicySpec {
+            pod_selector: Some(select(GUEST_OF, &name)),
+            policy_types: Some(vec!["Ingress".to_owned()]),
+            ingress: Some(vec![rule]),
+            ..NetworkPolicySpec::default()
+        }),
+    })
+}
+
+fn operator(defaults: &Defaults) -> NetworkPolicyPeer {
+    NetworkPolicyPeer {
+        namespace_selector: Some(select("kubernetes.io/metadata.name", &defaults.operator_namespace)),
+        pod_selector: Some(select(OPERATOR.0, OPERATOR.1)),
+        ..NetworkPolicyPeer::default()
+    }
+}
+
+fn select(key: &str, value: &str) -> LabelSelector {
+    let match_labels = Some(BTreeMap::from([(key.to_owned(), value.to_owned())]));
+    LabelSelector { match_labels, ..LabelSelector::default() }
 }
 
 fn ports(names: &[&str]) -> Vec<NetworkPolicyPort> {

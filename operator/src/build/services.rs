@@ -1,7 +1,7 @@
 //! The cluster's two Services: a headless one that gives each node a DNS name, and one for clients.
 
 use super::{metadata, selector};
-use crate::crd::{ClientService, JobPhase, KeyValueCluster, Restore};
+use crate::crd::{ClientService, JobPhase, KeyValueCluster, Restore, RestoreStatus};
 use crate::location::Location;
 use k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
@@ -54,7 +54,7 @@ pub fn is_closed(cluster: &KeyValueCluster) -> bool {
     let follows = cluster.spec.restore.as_ref().is_some_and(|restore| restore.follow);
     // After `follow` is removed, the standby stays closed until it has finished restoring the last backup.
     let status = cluster.status.as_ref().and_then(|status| status.restore.as_ref());
-    let has_followed = status.is_some_and(|restore| restore.up_to.is_some());
+    let has_followed = status.is_some_and(RestoreStatus::may_have_followed);
     taken_over(cluster).is_some() || (follows || has_followed) && clients_wait(cluster)
 }
 

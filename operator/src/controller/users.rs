@@ -110,7 +110,8 @@ async fn report(operator: &Operator, user: &KeyValueUser, why: Option<&NotReady>
         return;
     }
     let before = user.status.iter().flat_map(|status| &status.conditions).map(|condition| &condition.message);
-    if let Some(why) = why.filter(|why| !matches!(why, NotReady::Pending | NotReady::Terminating))
+    if let Some(why) =
+        why.filter(|why| !matches!(why, NotReady::Pending | NotReady::Paused | NotReady::Terminating))
         && before.into_iter().all(|before| *before != why.to_string())
     {
         operator.tell(user, &events::warning(why.code(), why.to_string())).await;

@@ -121,9 +121,21 @@ pub struct RestoreStatus {
     /// before this time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub up_to: Option<Time>,
+    /// Whether a pod has followed backups while the operator could not read its progress. The cluster may then hold newer backups than
+    /// `upTo` says, or parts of two.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unobserved: bool,
     /// Status of the restore Job.
     #[serde(default)]
     pub job: JobStatus,
+}
+
+impl RestoreStatus {
+    /// Whether the cluster may have applied backups as a standby, so that it has to complete one before it serves.
+    #[must_use]
+    pub fn may_have_followed(&self) -> bool {
+        self.up_to.is_some() || self.unobserved
+    }
 }
 
 /// Status of the latest request from `kubectl annulus backup`, `backups` or `restore`.

@@ -120,7 +120,7 @@ pub struct KeyValueClusterSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image_pull_policy: Option<ImagePullPolicy>,
     /// Pauses reconciliation of this cluster. Nodes keep serving, and the operator still updates the status and renews
-    /// certificates.
+    /// certificates. Changes to KeyValueUsers, including deletions, are not applied until the cluster is resumed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub paused: bool,
     /// Rate limits for rebalancing.

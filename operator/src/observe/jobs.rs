@@ -45,6 +45,8 @@ pub struct SeenJob {
     pub knows_loss: bool,
     /// Whether the host of its pod is lost. The Job then never finishes, and blocks later backups.
     pub is_lost: bool,
+    /// Whether its pod has reported its progress just now. `None`: no pod runs.
+    pub is_reachable: Option<bool>,
 }
 
 impl SeenJob {
@@ -111,6 +113,7 @@ pub async fn jobs(
                 task: job.labels().get(TASK).cloned().unwrap_or_default(),
                 once,
                 knows_loss: build::knows_loss(job),
+                is_reachable: pod.and_then(address).map(|_| told.is_some()),
                 status: state::status(job, pod, told, now),
                 is_lost: pod.is_some_and(|pod| state::is_lost(pod, now)),
             }

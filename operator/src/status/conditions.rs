@@ -30,7 +30,7 @@ pub(super) fn conditions(
         ready(round, phase),
         available(round, health),
         progressing(round),
-        degraded(round, health),
+        degraded(round, health, phase),
         rebalancing(rebalance),
         data_lost(round),
         volumes_left(round),
@@ -106,6 +106,9 @@ fn available(round: &Round<'_>, health: &Health) -> Verdict {
         ),
         Some(_) if let Some(closed) = closed(round) => (false, closed.code(), closed.to_string()),
         Some(_) if build::follows(round.cluster) => (false, "Following", following(round)),
+        Some(ring) if ring.policy.read_only => {
+            (false, "ReadOnly", "nodes refuse writes until the operator has published the next ring".to_owned())
+        }
         Some(ring) => {
             let message =
                 format!("all {} partitions have enough replicas for reads and writes", ring.partitions.len());
@@ -135,13 +138,18 @@ fn progressing(round: &Round<'_>) -> Verdict {
             (true, action.code().split('/').next().unwrap_or_default(), format!("completed {}", action.code()))
         }
         (None, None, _, Some(reason)) => (true, reason.code(), reason.to_string()),
+        (None, None, _, None) if let Some(invalid) = round.invalid => (false, "SpecRefused", invalid.to_string()),
         (None, None, _, None) => (false, "Settled", "everything is as the spec says".to_owned()),
     };
     Verdict { type_: "Progressing", holds, reason, message }
 }
 
-fn degraded(round: &Round<'_>, health: &Health) -> Verdict {
+fn degraded(round: &Round<'_>, health: &Health, phase: &str) -> Verdict {
+    let needs_help = round.plan.waiting.iter().find(|reason| reason.needs_help());
     let (holds, reason, message) = match (health.silent.as_slice(), &health.restarting) {
+        ([], _) if let Some(reason) = needs_help => (true, reason.code(), reason.to_string()),
+        ([], _) if let Some(invalid) = round.invalid => (true, "SpecRefused", invalid.to_string()),
+        ([], _) if phase == "Degraded" => (true, "NoRing", "there is no ring that can be used".to_owned()),
         ([], None) => (false, "AllAnswer", format!("{} nodes answer", answering(round.observed))),
         ([], Some(restarting)) => (false, "NodeRestarts", format!("{restarting} restarts, and all others answer")),
         (silent, _) => (true, "NodesSilent", format!("no answer from {}", silent.join(", "))),

@@ -6,7 +6,7 @@ use super::{InForce, NotReady};
 use crate::api_server::explain;
 use crate::apply::{new_password, store};
 use crate::build;
-use crate::crd::{KeyValueCluster, KeyValueUser};
+use crate::crd::{KeyValueCluster, KeyValueUser, KeyValueUserStatus};
 use crate::ownership::{self, FIELD_MANAGER};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::{Pod, Secret};
@@ -42,6 +42,14 @@ pub(crate) struct Found {
 impl Round<'_> {
     /// Ensures that each user has its Secret, and that the nodes' file contains exactly these users.
     pub async fn look_after(&self, users: Vec<KeyValueUser>) -> Result<Found, kube::Error> {
+        if self.cluster.spec.paused {
+            let paused = |user: KeyValueUser| {
+                let why = rules(self.cluster, &user).err().unwrap_or(NotReady::Paused);
+                (user, Err(why))
+            };
+            let changed = users.into_iter().filter(|user| !is_reported(user));
+            return Ok(Found { verdicts: changed.map(paused).collect(), waits: false });
+        }
         let api = self.secrets(self.cluster);
         let peers = api.get_opt(&build::peers_secret_name(&self.cluster.name_any())).await?;
         let Some(mut peers) = peers.filter(|peers| ownership::controls(self.cluster, peers.meta())) else {
@@ -203,7 +211,11 @@ fn is_orphan_of(user: &KeyValueUser, secret: &Secret) -> bool {
 
 /// Returns whether a user's status reflects its current spec.
 fn is_reported(user: &KeyValueUser) -> bool {
-    user.status.as_ref().is_some_and(|status| status.observed_generation == user.metadata.generation)
+    let is_paused =
+        |status: &KeyValueUserStatus| status.conditions.iter().any(|is| is.reason == NotReady::Paused.code());
+    user.status
+        .as_ref()
+        .is_some_and(|status| status.observed_generation == user.metadata.generation && !is_paused(status))
 }
 
 /// Returns an entry of a Secret as a string, which is empty if the entry is missing.

@@ -66,6 +66,9 @@ pub enum NotReady {
         "the rules of this namespace's users exceed its share of the cluster; delete users or shorten their rules. Until then, the user keeps the rules that were in force, if any"
     )]
     TooMany,
+    /// Its cluster is paused.
+    #[error("the cluster has spec.paused; the user is created or changed once that is removed")]
+    Paused,
     /// The user is being deleted.
     #[error("the user is being deleted, and nodes revoke it within two minutes")]
     Terminating,
@@ -98,6 +101,7 @@ impl NotReady {
             Self::Foreign { .. } => "ObjectNotOwned",
             Self::Failed { .. } => "ActionFailed",
             Self::TooMany => "TooManyUsers",
+            Self::Paused => "Paused",
             Self::Terminating => "Terminating",
             Self::Pending => "Pending",
         }
@@ -140,6 +144,8 @@ pub fn status(user: &KeyValueUser, why: Option<&NotReady>, now: Timestamp) -> Ke
         .find(|condition| condition.status == status)
         .map(|condition| condition.last_transition_time.clone());
     let has_secret = matches!(why, None | Some(NotReady::Pending | NotReady::ByNodes(_) | NotReady::TooMany));
+    let had_secret = user.status.as_ref().is_some_and(|status| status.secret_name.is_some());
+    let has_secret = has_secret || (had_secret && why == Some(&NotReady::Paused));
     KeyValueUserStatus {
         conditions: vec![Condition {
             type_: "Ready".to_owned(),

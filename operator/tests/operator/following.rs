@@ -4,9 +4,9 @@ use crate::backups::{World, arguments, at, defaults, job};
 use crate::fake_api::ApiServer;
 use annulus_operator::build::{Purpose, build, clients_wait, follows, is_closed};
 use annulus_operator::crd::{JobPhase, JobStatus, RingStatus};
-use annulus_operator::jobs::{JobReport, may_have_jobs};
+use annulus_operator::jobs::{Asked, JobReport, may_have_jobs, plan};
 use annulus_operator::observe;
-use annulus_operator::validate::check_backups;
+use annulus_operator::validate::{check_backups, validate};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::ResourceExt;
 use serde_json::json;
@@ -92,6 +92,40 @@ async fn pod_of_a_deleted_job_blocks_clients_and_new_restores() {
         assert_eq!(world.round().create.len(), made, "its pod is {phase}, follow: {follow}");
         assert!(clients_wait(&world.cluster));
     }
+}
+
+#[test]
+fn a_standby_whose_progress_cannot_be_read_stays_closed_until_it_has_taken_over() {
+    for restore in [json!({"from": "s3://backups/demo"}), json!(null)] {
+        let mut world = World::new(&json!({"restore": {"from": "s3://backups/demo", "follow": true}}));
+        world.round();
+        world.status().ring = Some(RingStatus { epoch: 1, partitions: 16, members: 3 });
+        world.round();
+        (world.seen.jobs[0].is_reachable, world.seen.jobs[0].status.message) = (Some(false), None);
+        world.round();
+        let said = JobReport::before(&world.cluster).waiting(&world.cluster).pop().unwrap();
+        assert!(said.to_string().contains("network policies"), "{said}");
+        world.cluster.spec.restore = serde_json::from_value(restore).unwrap();
+        for _ in 0..3 {
+            world.round();
+            assert!(clients_wait(&world.cluster) && is_closed(&world.cluster));
+            assert!(validate(&world.cluster, Some("node:1")).unwrap().policy.read_only);
+        }
+    }
+}
+
+#[test]
+fn the_operator_may_reach_the_pods_of_jobs() {
+    let world = World::with_ring(&json!({"restore": {"from": "s3://backups/demo"}}));
+    let planned = plan(&world.cluster, &Asked::of(&world.cluster, &defaults()), &world.seen, true, true);
+    let policy = planned.network_policy.flatten().unwrap().spec.unwrap();
+    let pod = planned.create[0].spec.clone().unwrap().template;
+    let (selected, labels) =
+        (policy.pod_selector.unwrap().match_labels.unwrap(), pod.metadata.unwrap().labels.unwrap());
+    assert!(selected.iter().all(|(label, value)| labels.get(label) == Some(value)));
+    let (rule, port) = (json!(policy.ingress.unwrap()[0]), json!(pod.spec.unwrap().containers[0].ports));
+    assert_eq!(rule["ports"][0]["port"], port[0]["name"]);
+    assert_eq!(rule["from"][0]["namespaceSelector"]["matchLabels"]["kubernetes.io/metadata.name"], "system");
 }
 
 /// If `spec.restore` is removed without a promotion, the cluster may contain parts of two backups.

@@ -9,8 +9,8 @@ use annulus_operator::events;
 use annulus_operator::jobs::JobReport;
 use annulus_operator::status::{Round, status};
 use annulus_operator::validate::Invalid;
-use annulus_planner::{Action, Objects, Observation, Observed, Plan, Pod, StoredRing, plan};
-use dynamo::ring::Quorums;
+use annulus_planner::{Action, Loss, Objects, Observation, Observed, Plan, Pod, StoredRing, plan};
+use dynamo::ring::{LEVEL_POLICY, Quorums};
 use dynamo::token::HashKey;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
@@ -396,7 +396,8 @@ fn conditions_explain_why_a_restore_blocks_clients() {
         [(JobPhase::Running, "True", "Restoring"), (JobPhase::Failed, "False", "RestoreFailed")]
     {
         let job = JobStatus { phase, message: Some("WRONGPASS".to_owned()), ..JobStatus::default() };
-        let restore = RestoreStatus { from: "redis://old".to_owned(), clients_wait: true, up_to: None, job };
+        let restore =
+            RestoreStatus { from: "redis://old".to_owned(), clients_wait: true, job, ..RestoreStatus::default() };
         cluster.status.get_or_insert_default().restore = Some(restore);
         let mut plan = plan(&world.desired, &world.observe(), HashKey([0; 16]));
         plan.waiting.extend(JobReport::before(&cluster).waiting(&cluster));
@@ -417,7 +418,8 @@ fn standby_is_ready_but_not_available() {
         Some(Restore { from: "s3://backups/demo".to_owned(), follow: true, ..Restore::default() });
     let job = JobStatus { phase: JobPhase::Running, ..JobStatus::default() };
     let up_to = Some(Time(Timestamp::from_second(1_800_000_000).unwrap()));
-    let restore = RestoreStatus { from: "s3://backups/demo".to_owned(), clients_wait: true, up_to, job };
+    let restore =
+        RestoreStatus { from: "s3://backups/demo".to_owned(), clients_wait: true, up_to, job, unobserved: false };
     cluster.status.get_or_insert_default().restore = Some(restore);
     let plan = plan(&world.desired, &world.observe(), HashKey([0; 16]));
     let found = look_with(&world, &mut cluster, 100, &plan, None);
@@ -456,7 +458,39 @@ fn invalid_spec_is_reported() {
     let now = look_with(&world, &mut cluster, 100, &Plan::default(), Some(&Invalid::NoImage));
     assert_eq!(condition(&now, "Valid"), ("False", "SpecRefused", 100));
     assert_eq!(condition(&now, "Ready"), ("False", "SpecRefused", 100));
-    assert_eq!(now.observed_generation, Some(4));
+    assert_eq!(condition(&now, "Progressing"), ("False", "SpecRefused", 100));
+    assert_eq!(condition(&now, "Degraded"), ("True", "SpecRefused", 100));
+    assert_eq!((now.phase.as_deref(), now.observed_generation), (Some("Degraded"), Some(4)));
+}
+
+#[test]
+fn the_degraded_condition_agrees_with_the_phase() {
+    let (mut world, mut cluster) = (World::new(3, 1), cluster());
+    world.settle();
+    let loss = Loss { partitions: 1, members: vec!["demo-0".to_owned()], incarnations: Vec::new() };
+    let plan = Plan { waiting: vec![loss.reason("demo", "shop", None)], ..Plan::default() };
+    let now = look_with(&world, &mut cluster, 100, &plan, None);
+    assert_eq!((now.phase.as_deref(), condition(&now, "Degraded")), (Some("Degraded"), ("True", "DataLost", 100)));
+}
+
+#[test]
+fn a_promoted_standby_is_available_only_once_its_nodes_accept_writes() {
+    let (mut world, mut cluster) = (World::at_level(LEVEL_POLICY), cluster());
+    world.desired.policy.read_only = true;
+    world.settle();
+    world.desired.policy.read_only = false;
+    assert_eq!(condition(&look(&world, &mut cluster, 100), "Available"), ("False", "ReadOnly", 100));
+    world.settle();
+    assert_eq!(condition(&look(&world, &mut cluster, 101), "Available"), ("True", "QuorumsUp", 101));
+}
+
+/// Nodes of earlier releases would refuse the ring.
+#[test]
+fn a_ring_of_an_earlier_data_level_has_no_policy() {
+    let mut world = World::at_level(LEVEL_POLICY - 1);
+    world.desired.policy.read_only = true;
+    world.settle();
+    assert!(!dynamo::ring::to_json(world.ring().unwrap()).contains("policy"));
 }
 
 const ALERTS: &str = include_str!("../../../charts/annulus/files/alerts.yaml");

@@ -142,6 +142,22 @@ async fn only_users_that_the_cluster_admits_get_permissions() {
 }
 
 #[tokio::test]
+async fn users_of_a_paused_cluster_are_left_as_they_are() {
+    let mut stage = Stage::new();
+    stage.add("stores", "old", "~* +@all");
+    stage.look().await;
+    let file = stage.nodes_read();
+    stage.look().await;
+    stage.cluster["spec"]["paused"] = json!(true);
+    stage.add("stores", "new", "~* +@all");
+    assert_eq!(stage.look().await, ["InForce", "Paused"]);
+    assert!(stage.nodes_read() == file && !stage.has_secret("stores", "new"));
+    stage.cluster["spec"]["paused"] = json!(false);
+    assert_eq!(stage.look().await, ["InForce", "Pending"]);
+    assert!(stage.nodes_read().contains("stores.new"));
+}
+
+#[tokio::test]
 async fn users_are_updated_and_deleted_independently() {
     let mut stage = Stage::new();
     stage.add("stores", "one", "~one:* +@all");

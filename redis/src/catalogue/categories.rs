@@ -67,6 +67,18 @@ pub(crate) fn audited(spec: &Spec, arguments: &[Bytes]) -> Option<String> {
     audited.contains(&subcommand).then(|| format!("{}|{subcommand}", spec.name))
 }
 
+/// Whether a command may change keys or functions. A script counts unless it is called as read-only.
+pub(crate) fn may_write(spec: &Spec, arguments: &[Bytes]) -> bool {
+    match spec.id {
+        Id::Function => {
+            let subcommand = arguments.get(1).and_then(|word| subcommands::find(spec.name, word));
+            subcommand.is_some_and(|(_, name)| matches!(name, "delete" | "flush" | "load" | "restore"))
+        }
+        Id::Watch => false,
+        _ => spec.is_flush() || (spec.access == Access::Write && !spec.keys.is_empty()),
+    }
+}
+
 /// Returns the categories of a command, or of one of its subcommands.
 pub(crate) fn categories(spec: &Spec, subcommand: Option<&str>) -> Vec<&'static str> {
     let name = subcommand.map_or_else(|| spec.name.to_owned(), |subcommand| format!("{}|{subcommand}", spec.name));

@@ -5,7 +5,7 @@ use super::execute::plan::plan;
 use super::input::InputState;
 use crate::broker::Subscription;
 use crate::broker::events::hears_commands;
-use crate::catalogue::categories::audited;
+use crate::catalogue::categories::{audited, may_write};
 use crate::catalogue::table::{Access, Id, Plan, Spec};
 use crate::clients::ClientIo;
 use crate::local_commands;
@@ -15,6 +15,7 @@ use crate::protocol::reply::Reply;
 use crate::state::command::{Command, Touched, Transaction};
 use crate::state::session::Session;
 use crate::state::subscriptions::changes;
+use crate::store::READ_ONLY;
 use crate::users::user::User;
 use bytes::Bytes;
 use std::sync::Arc;
@@ -131,6 +132,9 @@ impl<IO: ClientIo> Connection<'_, IO> {
             let user = self.session.user.as_ref();
             user.ok_or(CommandError::Fixed("NOAUTH Authentication required."))?.permits(spec, arguments)?;
         }
+        if may_write(spec, arguments) && self.server.store.policy().read_only {
+            return Err(CommandError::Fixed(READ_ONLY));
+        }
         let listens = changes(spec.id);
         if self.session.is_listening() && !listens && !matches!(spec.id, Id::Ping | Id::Quit | Id::Reset) {
             return Err(CommandError::Text(format!(
@@ -193,6 +197,10 @@ impl<IO: ClientIo> Connection<'_, IO> {
     /// committed](Self::finish_transaction).
     fn end_transaction(&mut self) -> Result<Transaction, CommandError> {
         let mut transaction = self.session.transaction.end()?;
+        let writes = |command: &Command| may_write(command.spec, &command.arguments);
+        if self.server.store.policy().read_only && transaction.commands.iter().any(writes) {
+            return Err(CommandError::Text(format!("EXECABORT Transaction discarded because of: {READ_ONLY}")));
+        }
         let Session { database, consistency, .. } = self.session;
         for command in &mut transaction.commands {
             if command.plan == Plan::Answer {

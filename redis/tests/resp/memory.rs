@@ -15,7 +15,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use dynamo::hlc::Hlc;
 use dynamo::object::{Actor, By, Change, Object, Outcome, Value};
 use dynamo::preference::MemberIndex;
-use dynamo::ring::{LEVEL_FIRST, Member, Placement, Ring, RingView};
+use dynamo::ring::{LEVEL_FIRST, Member, Placement, Policy, Ring, RingView};
 use dynamo::token::{HashKey, first_token, last_token, slot};
 use prometheus_client::registry::Registry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -70,6 +70,7 @@ pub struct Shared {
     /// Whether the store claims to report all changed keys. The test has to report them itself.
     pub tells_of_changes: AtomicBool,
     pub unreachable: Mutex<Vec<String>>,
+    pub policy: Mutex<Policy>,
 }
 
 impl std::ops::Deref for Memory {
@@ -126,6 +127,7 @@ impl Memory {
             without_ring: AtomicBool::new(false),
             tells_of_changes: AtomicBool::new(false),
             unreachable: Mutex::default(),
+            policy: Mutex::default(),
         }))
     }
 
@@ -375,6 +377,10 @@ impl KeyValue for Memory {
         let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap();
         let stopped_at_ms = Some(self.stopped_at_ms.load(SeqCst)).filter(|&at_ms| at_ms > 0);
         stopped_at_ms.unwrap_or(now.as_millis() as u64) + self.ahead_ms.load(SeqCst)
+    }
+
+    fn policy(&self) -> Policy {
+        *self.policy.lock().unwrap()
     }
 
     fn overview(&self) -> Overview {

@@ -125,3 +125,22 @@ async fn tracking_bcast_replies_after_announcement() {
     let clients: String = redis::cmd("CLIENT").arg("LIST").query_async(&mut other).await.unwrap();
     assert!(clients.contains("flags=tB"), "{clients}");
 }
+
+#[tokio::test]
+async fn a_read_only_cluster_refuses_writes_and_serves_reads() {
+    let (served, mut queued) = connect(Limits::default()).await;
+    exchange(&mut queued, b"SET a 1\r\nMULTI\r\nSET a 2\r\n", "+OK\r\n+OK\r\n+QUEUED\r\n").await;
+    served.store.policy.lock().unwrap().read_only = true;
+    exchange(&mut queued, b"EXEC\r\n", "-EXECABORT Transaction discarded because of: READONLY").await;
+    let mut connection = TcpStream::connect(served.address).await.unwrap();
+    let refused = format!("-{}\r\n", annulus_redis::store::READ_ONLY);
+    let of_one_slot = ["SET a 2", "DEL a", "INCR a", "BLPOP l 0", "FLUSHALL", "EVAL return 0", "FUNCTION FLUSH"];
+    let of_several = ["MSETNX a 1 b 2", "RENAME a b", "BLMOVE l m LEFT LEFT 0", "EVAL return 2 a b"];
+    for write in of_one_slot.into_iter().chain(of_several) {
+        exchange(&mut connection, format!("{write}\r\n").as_bytes(), &refused).await;
+    }
+    let reads = b"WATCH a\r\nMULTI\r\nGET a\r\nEXEC\r\nEVAL_RO return 0\r\nPUBLISH news x\r\n";
+    exchange(&mut connection, reads, "+OK\r\n+OK\r\n+QUEUED\r\n*1\r\n$1\r\n1\r\n$-1\r\n:0\r\n").await;
+    served.store.policy.lock().unwrap().read_only = false;
+    exchange(&mut connection, b"INCR a\r\n", ":2\r\n").await;
+}

@@ -14,7 +14,7 @@ use annulus_redis::broker::events::KeyEvent;
 use annulus_redis::clients::memory::Held;
 use annulus_redis::clients::metrics::FrontMetrics;
 use annulus_redis::database::Database;
-use annulus_redis::store::{Consistency, KeyValue};
+use annulus_redis::store::{Consistency, KeyValue, READ_ONLY};
 use bytes::Bytes;
 use futures::stream::{self, StreamExt};
 use prost::Message;
@@ -57,6 +57,7 @@ impl Service {
 
     async fn put(&self, caller: &Caller, request: PutRequest) -> Result<PutResponse, Status> {
         caller.may(&[SET, request.key.clone(), Bytes::new()])?;
+        self.check_writable()?;
         let options = consistency(request.quorum)?;
         let write = put_write(&request, self.store.now_ms())?;
         let expires = write.expires_at_ms.is_some();
@@ -74,6 +75,7 @@ impl Service {
 
     async fn delete(&self, caller: &Caller, request: DeleteRequest) -> Result<DeleteResponse, Status> {
         caller.may(&[DEL, request.key.clone()])?;
+        self.check_writable()?;
         let options = consistency(request.quorum)?;
         let write = delete_write(&request)?;
         let written =
@@ -82,6 +84,10 @@ impl Service {
             self.tell(&request.key, &["del"]);
         }
         Ok(DeleteResponse { existed: written.existed })
+    }
+
+    fn check_writable(&self) -> Result<(), Status> {
+        if self.store.policy().read_only { Err(Status::failed_precondition(READ_ONLY)) } else { Ok(()) }
     }
 
     /// Publishes keyspace events for a key, if there are subscribers.

@@ -101,6 +101,17 @@ impl World {
         }
     }
 
+    /// Three settled nodes at this data level. Other worlds have level 1.
+    pub fn at_level(level: u32) -> Self {
+        let mut world = Self::new(3, 1);
+        world.settle();
+        world.volumes.values_mut().for_each(|volume| volume.node.level = level);
+        world.desired.level = Some(level);
+        world.settle();
+        assert_eq!(world.ring().unwrap().level, level);
+        world
+    }
+
     fn next_uid(&mut self) -> String {
         self.serial += 1;
         format!("uid-{}", self.serial)
