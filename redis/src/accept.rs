@@ -3,8 +3,10 @@
 use crate::clients::metrics::FrontMetrics;
 use crate::clients::{ClientIo, Ends};
 use crate::connection::{self, client_timeout::Stall};
+use crate::local_commands::client::Lister;
 use crate::relay::KILLED;
 use crate::state::error_counts::ErrorCounts;
+use crate::state::monitors::Monitors;
 use crate::state::server::Server;
 use crate::state::slots::SlotsCache;
 use crate::state::slow_log::SlowLog;
@@ -62,6 +64,7 @@ pub async fn serve<I, IO>(
         scripts: Scripts::default(),
         runner: Runner::new(Arc::new(store.limits().clone())),
         slow_log: SlowLog::default(),
+        monitors: Monitors::default(),
         errors: ErrorCounts::default(),
         walks: Semaphore::new(WALKS_MAX),
         home_slots: Default::default(),
@@ -73,6 +76,7 @@ pub async fn serve<I, IO>(
         metrics,
         slots: SlotsCache::default(),
     });
+    server.broker.client_lister.get_or_init(|| Box::new(Lister(Arc::downgrade(&server))));
     // A received request gets the full request timeout, and the client then needs time to read the reply.
     let drain_timeout = server.store.limits().request_timeout + REPLY_TIMEOUT;
     let mut looks = tokio::time::interval(LOOK_PAUSE);

@@ -14,7 +14,7 @@ use parking_lot::{Mutex, RwLock};
 use std::collections::{HashMap, VecDeque};
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::task::Waker;
 use std::time::Duration;
 use tokio::sync::Notify;
@@ -167,6 +167,12 @@ const KNOWN_FOR: Duration = Duration::from_secs(600);
 /// Maximum number of remembered cluster client addresses.
 const KNOWN_MAX: usize = 10_000;
 
+/// The open connections of a node.
+pub(crate) trait ClientLister: std::fmt::Debug + Send + Sync {
+    /// See [`Broker::list_clients`].
+    fn list(&self, filter: &[Bytes], member: u16) -> String;
+}
+
 /// The subscriptions on this node.
 #[derive(Debug, Default)]
 pub struct Broker {
@@ -174,6 +180,8 @@ pub struct Broker {
     cluster_clients: Mutex<HashMap<IpAddr, Instant>>,
     keepers: RwLock<Vec<Keeper>>,
     more_keepers: Notify,
+    /// Set once the node serves clients.
+    pub(crate) client_lister: OnceLock<Box<dyn ClientLister>>,
     channels: RwLock<Listeners>,
     patterns: RwLock<Listeners>,
     shard_channels: RwLock<Listeners>,
@@ -313,6 +321,12 @@ impl Broker {
             }
             known.retain(|_, seen| seen.elapsed() < KNOWN_FOR);
         }
+    }
+
+    /// This node's part of `CLIENT LIST filter…` for a client of another node. `member`: its index in the ring.
+    #[must_use]
+    pub fn list_clients(&self, filter: &[Bytes], member: u16) -> String {
+        self.client_lister.get().map(|lister| lister.list(filter, member)).unwrap_or_default()
     }
 
     /// Whether a client at this address has requested the cluster topology from this node.

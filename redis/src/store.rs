@@ -110,6 +110,12 @@ pub trait KeyValue: Send + Sync + 'static {
         client: Option<IpAddr>,
     ) -> BTreeMap<Bytes, u64>;
 
+    /// The [`CLIENT LIST`](Broker::list_clients) of each other node that can be reached. None if the client that asks, by its address, asks
+    /// all nodes itself.
+    async fn clients_of_other_nodes(&self, _filter: &[Bytes], _client: Option<IpAddr>) -> Vec<String> {
+        Vec::new()
+    }
+
     /// Returns the broker with the subscriptions of this node's clients.
     fn broker(&self) -> Arc<Broker>;
 

@@ -335,3 +335,16 @@ async fn removed_node_keeps_serving_until_clients_refresh_their_slot_maps() -> a
     ensure!(answers_since.is_some(), "the node has never left");
     ring.stop()
 }
+
+#[test]
+fn an_invalid_acl_file_is_reported_with_its_line() -> anyhow::Result<()> {
+    let directory = tempfile::tempdir()?;
+    let users = directory.path().join("users.acl");
+    std::fs::write(&users, "user default off\nuser app on +nonsense\n")?;
+    let mut command = Command::new(sibling_binary("annulus-node")?);
+    command.args(["dev", "--resp-port", &annulus_tests::ring::free_ports()?.to_string(), "--acl-file"]).arg(users);
+    let output = command.arg("--dir").arg(directory.path().join("ring")).output()?;
+    let said = String::from_utf8_lossy(&output.stderr);
+    ensure!(!output.status.success() && said.contains("line 2: rule 2, '+nonsense'"), "{said}");
+    Ok(())
+}

@@ -138,6 +138,7 @@ impl Coordinator {
             Some(Operation::Publish(message)) => Ok(self.deliver_for(&message)),
             Some(Operation::Expired(expired)) => Ok(self.deliver_expired(&expired)),
             Some(Operation::Subscribers(asked)) => Ok(self.subscribers_for(&asked)),
+            Some(Operation::ListClients(asked)) => Ok(self.clients_for(&asked)),
             Some(Operation::Wait(wait)) => self.waits_for(&wait).ok_or_else(|| invalid("no such node can wait")),
             Some(Operation::Called(number)) => {
                 replica.lines.tell(number);

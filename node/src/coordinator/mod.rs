@@ -217,6 +217,10 @@ impl KeyValue for Coordinator {
         self.subscribers_everywhere(subscription, names, client).await
     }
 
+    async fn clients_of_other_nodes(&self, filter: &[Bytes], client: Option<IpAddr>) -> Vec<String> {
+        self.clients_of_peers(filter, client).await
+    }
+
     fn broker(&self) -> Arc<Broker> {
         self.parts.broker.clone()
     }

@@ -1,7 +1,9 @@
-//! Pub/sub across nodes.
+//! Pub/sub and client lists across nodes.
 
 use super::Coordinator;
-use annulus_proto::v1::{Listening, Publish, Subscribers, reply, request::Operation, subscribers};
+use annulus_proto::v1::{
+    ClientList, ListClients, Listening, Publish, Subscribers, reply, request::Operation, subscribers,
+};
 use annulus_redis::broker::{Message, Names, Subscription};
 use bytes::Bytes;
 use futures::future::join_all;
@@ -51,6 +53,36 @@ impl Coordinator {
             names.into_iter().zip(counts).for_each(|(name, count)| *all.entry(name).or_default() += count);
         }
         all
+    }
+
+    /// The CLIENT LIST of each other node that answers in time. None for a cluster client, which asks every node itself.
+    pub(super) async fn clients_of_peers(&self, filter: &[Bytes], client: Option<IpAddr>) -> Vec<String> {
+        if client.is_some_and(|client| self.parts.broker.is_cluster_client(client)) {
+            return Vec::new();
+        }
+        let client = client.map_or_else(String::new, |client| client.to_string());
+        let (asked, peers) = (ListClients { filter: filter.to_vec(), client }, self.parts.peers.all());
+        let asked = peers.iter().filter(|peer| peer.is_up() && peer.hello().lists_clients).map(|peer| {
+            let request = peer.request(Bytes::new(), 0, Operation::ListClients(asked.clone()));
+            tokio::time::timeout(self.parts.limits.replica_timeout, request)
+        });
+        let mut lists = Vec::new();
+        for answer in join_all(asked).await {
+            match answer {
+                Ok(Ok(reply::Result::Clients(ClientList { adds_up: true, .. }))) => return Vec::new(),
+                Ok(Ok(reply::Result::Clients(ClientList { lines, .. }))) => lists.push(lines),
+                _ => {}
+            }
+        }
+        lists
+    }
+
+    /// The connections here, for another node.
+    pub(super) fn clients_for(&self, asked: &ListClients) -> reply::Result {
+        let parts = &self.parts;
+        let adds_up = asked.client.parse().is_ok_and(|client| parts.broker.is_cluster_client(client));
+        let member = parts.ring.look(|installed| installed.me).flatten().map_or(0, |me| me.0);
+        reply::Result::Clients(ClientList { lines: parts.broker.list_clients(&asked.filter, member), adds_up })
     }
 
     /// Sends a request to every reachable peer, and returns the replies that arrive in time.

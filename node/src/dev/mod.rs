@@ -126,6 +126,9 @@ async fn supervise(run: Run) -> anyhow::Result<()> {
         tracing::warn!("--parallel-moves has no effect: --max-bytes-per-second limits how fast data moves");
     }
     let Some(dir) = run.dir else { bail!("no data directory given; set --dir DIR") };
+    if let Some(path) = &run.acl_file {
+        annulus_redis::check_acl_file(path).with_context(|| format!("reading the ACL file {}", path.display()))?;
+    }
     let directory = Directory::create(dir).context("making the directory")?;
     let _lock = directory.lock()?;
     let n = run.replication_factor;

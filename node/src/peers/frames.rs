@@ -67,6 +67,7 @@ pub(super) fn greeting(ring: &RingState, meant: Uuid) -> Frame {
         gives_turns: true,
         grants_read_leases: true,
         accepts_expired: true,
+        lists_clients: true,
     };
     Frame { epoch: ring.epoch(), hello: Some(hello), ..Frame::default() }
 }

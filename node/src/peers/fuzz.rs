@@ -141,6 +141,7 @@ fn frame(noise: &mut Noise) -> Frame {
             gives_turns: noise.one_in(2),
             grants_read_leases: noise.one_in(2),
             accepts_expired: noise.one_in(2),
+            lists_clients: noise.one_in(2),
             quiet: noise.one_in(2),
         }),
         requests: (0..noise.below(4)).map(|_| request(noise)).collect(),

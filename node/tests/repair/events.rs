@@ -81,3 +81,34 @@ async fn subscribers_receive_events_of_commands_on_other_nodes() {
     drop(listener);
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn client_list_covers_all_nodes_except_for_cluster_clients() {
+    let mut cluster = Cluster::new(NODES, 64);
+    let mut clients = Vec::new();
+    for node in 0..NODES {
+        cluster.start(node, Limits { disk_reserve_bytes: 0, ..Limits::default() }).await;
+    }
+    for node in 0..NODES {
+        let mut client =
+            patient(&redis::Client::open(format!("redis://{}", cluster.client_address(node))).unwrap()).await;
+        send(&mut client, &format!("CLIENT SETNAME worker-{node}")).await;
+        clients.push(client);
+    }
+    let ids = async |client: &mut MultiplexedConnection| {
+        let list: String = redis::cmd("CLIENT").arg("LIST").query_async(client).await.unwrap();
+        let workers = list.lines().filter(|line| line.contains(" name=worker-"));
+        workers.map(|line| line.split([' ', '=']).nth(1).unwrap().to_owned()).collect::<Vec<_>>()
+    };
+    until("all workers are listed", PATIENCE, async || ids(&mut clients[0]).await.len() == NODES).await;
+    // Their own IDs are all the same.
+    let other = ids(&mut clients[0]).await.pop().unwrap();
+    let mut kill = redis::cmd("CLIENT");
+    let killed =
+        kill.arg(&["KILL", "ID", other.as_str(), "SKIPME", "no"]).query_async::<u64>(&mut clients[0]).await;
+    assert_eq!(killed.unwrap(), 0);
+    send(&mut clients[1], "CLUSTER SLOTS").await;
+    assert_eq!(ids(&mut clients[0]).await.len(), 1);
+    drop(clients);
+    cluster.stop().await;
+}

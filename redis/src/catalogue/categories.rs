@@ -31,7 +31,7 @@ pub(crate) const CATEGORIES: [&str; 21] = [
 ];
 
 /// Administrative commands and subcommands. All of them are also in `@dangerous`.
-const ADMIN: &str = "lastsave role acl|deluser acl|dryrun acl|getuser acl|list acl|load acl|log acl|save acl|setuser \
+const ADMIN: &str = "lastsave monitor role acl|deluser acl|dryrun acl|getuser acl|list acl|load acl|log acl|save acl|setuser \
                      acl|users client|kill client|list client|no-evict client|pause client|unblock client|unpause \
                      cluster|addslots cluster|addslotsrange cluster|bumpepoch cluster|count-failure-reports \
                      cluster|delslots cluster|delslotsrange cluster|failover cluster|flushslots cluster|forget \
@@ -55,7 +55,7 @@ const WRITE: &str = "function|delete function|flush function|load function|resto
 /// logged.
 pub(crate) fn audited(spec: &Spec, arguments: &[Bytes]) -> Option<String> {
     let audited: &[&str] = match spec.id {
-        Id::Flushall | Id::Flushdb => return Some(spec.name.to_owned()),
+        Id::Flushall | Id::Flushdb | Id::Monitor => return Some(spec.name.to_owned()),
         Id::Acl => &["dryrun", "getuser", "list", "users"],
         Id::Client => &["kill"],
         Id::Config => &["resetstat", "set"],

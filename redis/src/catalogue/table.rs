@@ -287,6 +287,7 @@ macro_rules! for_commands {
     Memory("memory", -2, READ_SLOW, [at(2, EXISTS)], "server", "Tells how large a key is.") => keys::memory(store, args),
     Mget("mget", -2, READ, [all(1, ACCESS)], "string", "Returns the values of keys.") => strings::mget(store, &args[1..]),
     Module("module", -2, LOCAL_SLOW, [], "server", "Tells that there are no modules."),
+    Monitor("monitor", 1, LOCAL_SLOW, [], "server", "Shows the commands that clients send to this node."),
     Move("move", 3, ATOMIC, [at(1, CHANGE)], "generic", "Moves a key to another database.") => several_keys::to_database(store, args),
     Mset("mset", -3, WRITE_SLOW, [all(1, OVERWRITE).with_values()], "string", "Sets keys, each for itself.") => strings::mset(store, &args[1..]),
     Msetex("msetex", -4, WRITE_SLOW, [counted(2, OVERWRITE).with_values()], "string", "Sets keys and when they expire, each for itself.") => set::msetex(store, args),

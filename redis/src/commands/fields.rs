@@ -3,11 +3,13 @@
 //! An expired field is immediately invisible to all commands. It is deleted later, in batches in the background.
 
 use super::collection::Collection;
+use super::field_order::FieldOrder;
 use super::store::{Found, Store};
-use crate::collections::{Entry, Tree};
+use crate::collections::{Entry, Tree, name_of};
 use crate::protocol::error::CommandError;
 use bytes::{BufMut, Bytes, BytesMut};
 use dynamo::object::{FieldExpiry, Kind};
+use dynamo::ring::LEVEL_FIELD_ORDER;
 use std::collections::HashMap;
 
 /// The trees of a hash: field values by name, expiring fields by time and name, and expiry times by name.
@@ -30,6 +32,7 @@ pub(crate) struct Hash<'a> {
     now_ms: u64,
     /// Number of fields that have expired but are still stored.
     expired: u64,
+    order: FieldOrder,
 }
 
 /// Returns a field's key in the index by time. Fields with the same expiry time are in the same order as in the other trees, so
@@ -48,7 +51,11 @@ fn time_of(bytes: &[u8]) -> u64 {
 
 impl<'a> Hash<'a> {
     fn new(store: &Store<'_>, collection: Collection<'a>, now_ms: u64) -> Self {
-        Self { collection, bytes_max: store.limits().connection_reply_bytes_max, now_ms, expired: 0 }
+        let stored = collection.rest();
+        // A node that has yet to learn of the level still has to update an order that is there.
+        let has_order = store.inner.level() >= LEVEL_FIELD_ORDER || !stored.is_empty();
+        let order = if has_order { FieldOrder::decode(&stored, collection.len()) } else { FieldOrder::default() };
+        Self { collection, bytes_max: store.limits().connection_reply_bytes_max, now_ms, expired: 0, order }
     }
 
     /// Opens the hash at a key, or an empty one if the key does not exist.
@@ -98,6 +105,7 @@ impl<'a> Hash<'a> {
         key: &'a Bytes,
         mut entries: Vec<TimedEntry>,
     ) -> Result<Self, CommandError> {
+        let order = FieldOrder::of(entries.iter().map(|(entry, _)| &entry.key));
         entries.reverse();
         entries.sort_by(|(one, _), (other, _)| one.key.cmp(&other.key));
         entries.dedup_by(|(later, _), (earlier, _)| later.key == earlier.key);
@@ -106,6 +114,9 @@ impl<'a> Hash<'a> {
         let entries = entries.into_iter().map(|(entry, _)| entry).collect();
         let collection = Collection::filled(store, key, Kind::Hash, vec![entries]);
         let mut hash = Self::new(store, collection, store.now_ms());
+        if store.inner.level() >= LEVEL_FIELD_ORDER {
+            hash.order = order;
+        }
         for (field, at_ms) in timed {
             hash.expire(&field, Some(at_ms)).await?;
         }
@@ -121,6 +132,7 @@ impl<'a> Hash<'a> {
                 self.collection.remove_tree(TIMES).await?;
             }
         }
+        self.collection.set_rest(self.order.encode());
         self.collection.save().await
     }
 
@@ -139,9 +151,24 @@ impl<'a> Hash<'a> {
         self.collection.trees().len() > NAMES
     }
 
-    /// Whether the fields fit in a single page.
-    pub(crate) fn is_small(&self) -> bool {
-        self.collection.trees()[FIELDS].is_leaf()
+    /// Puts all its fields into the order of replies: that of insertion if it is known, and otherwise by name if they are a single page.
+    pub(crate) async fn arrange<T>(
+        &mut self,
+        mut fields: Vec<T>,
+        key: fn(&T) -> &Bytes,
+    ) -> Result<Vec<T>, CommandError> {
+        if !self.order.is_known() {
+            if self.collection.trees()[FIELDS].is_leaf() {
+                fields.sort_by_cached_key(|field| name_of(key(field)));
+            }
+            return Ok(fields);
+        }
+        if self.expired == 0 {
+            return Ok(self.order.arrange((0..).zip(fields)));
+        }
+        let keys: Vec<Bytes> = fields.iter().map(key).cloned().collect();
+        let ranks = self.collection.each(FIELDS, &keys, |tree, key| Ok(tree.rank(key)?.0)).await?;
+        Ok(self.order.arrange(ranks.into_iter().zip(fields)))
     }
 
     /// Returns the number of unexpired fields.
@@ -197,6 +224,11 @@ impl<'a> Hash<'a> {
 
     /// Sets the value of a field, and preserves its expiry time.
     pub(crate) async fn set(&mut self, entry: &Entry) -> Result<(), CommandError> {
+        if self.order.is_known()
+            && let (rank, false) = self.collection.with(FIELDS, |fields| fields.rank(&entry.key)).await?
+        {
+            self.order.insert(rank);
+        }
         self.collection.with(FIELDS, |fields| fields.set(entry)).await.map(drop)
     }
 
@@ -233,9 +265,19 @@ impl<'a> Hash<'a> {
 
     /// Removes a field, and returns its value.
     pub(crate) async fn take(&mut self, field: &Bytes) -> Result<Option<Bytes>, CommandError> {
-        let taken = self.collection.with(FIELDS, |fields| fields.take(field)).await?;
+        let taken = self.take_entry(field).await?;
         self.set_time(field, None).await?;
         Ok(taken.map(|entry| entry.value))
+    }
+
+    /// Removes a field, but not its expiry.
+    async fn take_entry(&mut self, field: &Bytes) -> Result<Option<Entry>, CommandError> {
+        if self.order.is_known()
+            && let (rank, true) = self.collection.with(FIELDS, |fields| fields.rank(field)).await?
+        {
+            self.order.remove(rank);
+        }
+        self.collection.with(FIELDS, |fields| fields.take(field)).await
     }
 
     /// Deletes one batch of expired fields, and returns how many remain.
@@ -244,7 +286,10 @@ impl<'a> Hash<'a> {
         let expired = self.collection.entries(TIMES, 0..count).await?;
         let fields: Vec<Bytes> = expired.iter().map(|entry| entry.key.slice(8..)).collect();
         self.collection.with(TIMES, |times| times.remove(0..count)).await?;
-        self.collection.each(FIELDS, &fields, |fields, field| fields.take(field)).await?;
+        self.collection.load_keys(FIELDS, &fields).await?;
+        for field in &fields {
+            self.take_entry(field).await?;
+        }
         self.collection.each(NAMES, &fields, |names, field| names.take(field)).await?;
         self.expired -= count;
         Ok(self.expired)
@@ -298,6 +343,10 @@ impl<'a> Hash<'a> {
 
     /// Returns about `count` fields starting at `cursor`, and the next cursor.
     pub(crate) async fn scan(&mut self, cursor: u64, count: u64) -> Result<(Vec<Entry>, u64), CommandError> {
+        if cursor == 0 && self.order.is_known() && self.collection.trees()[FIELDS].is_leaf() {
+            let entries = self.entries().await?;
+            return Ok((self.arrange(entries, |entry| &entry.key).await?, 0));
+        }
         let (entries, next) = self.collection.scan(FIELDS, cursor, count).await?;
         if self.expired == 0 {
             return Ok((entries, next));

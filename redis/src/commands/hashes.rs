@@ -156,12 +156,8 @@ pub(crate) async fn hmget(store: &Store<'_>, arguments: &[Bytes]) -> Result<Repl
 /// Returns all fields of a hash.
 async fn fields(store: &Store<'_>, key: &Bytes) -> Result<Vec<Field>, CommandError> {
     let mut hash = Hash::open(store, key).await?;
-    let mut fields: Vec<Field> = hash.entries().await?.into_iter().map(field).collect();
-    // Sort a small hash by field name, for readability.
-    if hash.is_small() {
-        fields.sort_unstable();
-    }
-    Ok(fields)
+    let entries = hash.entries().await?;
+    Ok(hash.arrange(entries, |entry| &entry.key).await?.into_iter().map(field).collect())
 }
 
 /// Returns all fields of a hash with their expiry times.
@@ -175,11 +171,8 @@ pub(crate) async fn with_expiries(
         let (name, value) = field(entry);
         rdb::Field { name, value, expires_at_ms }
     };
-    let mut fields: Vec<rdb::Field> = hash.timed_entries().await?.into_iter().map(field).collect();
-    if hash.is_small() {
-        fields.sort_unstable();
-    }
-    Ok(fields)
+    let entries = hash.timed_entries().await?;
+    Ok(hash.arrange(entries, |(entry, _)| &entry.key).await?.into_iter().map(field).collect())
 }
 
 /// Overwrites a key with a hash. If a field is repeated, the last value wins.

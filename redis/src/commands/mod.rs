@@ -13,6 +13,7 @@ pub(crate) mod dump;
 pub(crate) mod each_key;
 pub(crate) mod entry_id;
 pub(crate) mod field_expiry;
+mod field_order;
 pub(crate) mod fields;
 mod flat;
 pub(crate) mod geo;

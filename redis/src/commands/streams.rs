@@ -17,8 +17,14 @@ impl Entry {
     }
 }
 
-/// The trimming strategy: MAXLEN or MINID.
-enum Trim {
+/// The trimming strategy, MAXLEN or MINID, and its limit.
+struct Trim {
+    threshold: Threshold,
+    /// Maximum number of entries to remove.
+    limit: u64,
+}
+
+enum Threshold {
     Length(u64),
     Before(EntryId),
 }
@@ -33,22 +39,21 @@ impl Trim {
             rest => (false, rest),
         };
         let [threshold, rest @ ..] = rest else { return Err(CommandError::Syntax) };
-        let rest = match rest {
+        let (limit, rest) = match rest {
             [option, limit, rest @ ..] if option.eq_ignore_ascii_case(b"limit") => {
-                if integer(limit).ok_or(CommandError::NotInteger)? < 0 {
-                    return Err(CommandError::Fixed("ERR The LIMIT argument must be >= 0."));
-                }
+                let limit = u64::try_from(integer(limit).ok_or(CommandError::NotInteger)?)
+                    .map_err(|_| CommandError::Fixed("ERR The LIMIT argument must be >= 0."))?;
                 if !about {
                     return Err(CommandError::Fixed(
                         "ERR syntax error, LIMIT cannot be used without the special ~ option",
                     ));
                 }
-                rest
+                (if limit == 0 { u64::MAX } else { limit }, rest)
             }
-            rest => rest,
+            rest => (u64::MAX, rest),
         };
         if kind.eq_ignore_ascii_case(b"minid") {
-            return Ok((Self::Before(EntryId::parse(threshold, 0)?), rest));
+            return Ok((Self { threshold: Threshold::Before(EntryId::parse(threshold, 0)?), limit }, rest));
         }
         if !kind.eq_ignore_ascii_case(b"maxlen") {
             return Err(CommandError::Syntax);
@@ -56,14 +61,15 @@ impl Trim {
         let length = integer(threshold).ok_or(CommandError::NotInteger)?;
         let length =
             u64::try_from(length).map_err(|_| CommandError::Fixed("ERR The MAXLEN argument must be >= 0."))?;
-        Ok((Self::Length(length), rest))
+        Ok((Self { threshold: Threshold::Length(length), limit }, rest))
     }
 
     async fn apply(&self, stream: &mut Stream<'_>) -> Result<u64, CommandError> {
-        let removed = match self {
-            Self::Length(length) => stream.len().saturating_sub(*length),
-            Self::Before(id) => stream.rank(*id).await?,
+        let excess = match self.threshold {
+            Threshold::Length(length) => stream.len().saturating_sub(length),
+            Threshold::Before(id) => stream.rank(id).await?,
         };
+        let removed = excess.min(self.limit);
         stream.trim(removed).await?;
         Ok(removed)
     }

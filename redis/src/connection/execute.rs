@@ -9,6 +9,7 @@ use crate::catalogue::events::{events, is_plain_write};
 use crate::catalogue::table::{Access, Id, Plan, Spec};
 use crate::commands::store::{Found, Store};
 use crate::commands::{dispatch, keys};
+use crate::local_commands::client::{add_other_nodes, lists_all_nodes};
 use crate::local_commands::config;
 use crate::protocol::error::CommandError;
 use crate::protocol::reply::Reply;
@@ -28,6 +29,9 @@ pub(super) async fn run(server: &Server, client: &Client, commands: &mut [Comman
     let outcome = match (command.spec.id, command.plan) {
         (Id::Watch, _) => Box::pin(watch(server, command)).await,
         (Id::Exec, _) => Box::pin(exec(server, command)).await,
+        (Id::Client, _) if lists_all_nodes(&command.arguments) => {
+            return Box::pin(add_other_nodes(server, command)).await;
+        }
         // The reply is already computed, but is held back until other nodes know of the subscription.
         (Id::Subscribe | Id::Psubscribe | Id::Client, _) => return server.store.announce_listeners().await,
         // XREADGROUP checks for new entries before it writes, even if it does not block.

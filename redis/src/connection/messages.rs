@@ -6,6 +6,7 @@ use crate::catalogue::table::{Access, Spec};
 use crate::clients::ClientIo;
 use crate::protocol::reply::{Protocol, Reply};
 use crate::state::command::Command;
+use crate::state::monitors::is_monitored;
 use crate::state::subscriptions::{delivered, notified_key};
 use crate::state::tracking::Forgotten;
 use bytes::Bytes;
@@ -52,6 +53,10 @@ impl<IO: ClientIo> Connection<'_, IO> {
             && self.replies.output.bytes() < MESSAGES_BYTES_MAX
             && let Some(delivery) = self.client.mailbox.take()
         {
+            // The connection may have logged in as another user since.
+            if is_monitored(&delivery) && !self.session.user.as_ref().is_some_and(|user| user.may_monitor()) {
+                continue;
+            }
             let key = notified_key(&delivery.message);
             let may_know = |key: &Bytes| self.session.user.as_ref().is_some_and(|user| user.may_read(key));
             if key.as_ref().is_none_or(may_know) {

@@ -97,6 +97,9 @@ impl<IO> Drop for Connection<'_, IO> {
     fn drop(&mut self) {
         self.server.memory.change(self.budget.counted_bytes, 0);
         self.session.subscriptions.end(&self.server.broker, self.client);
+        if self.session.is_monitor {
+            self.server.monitors.set(self.client, false);
+        }
     }
 }
 

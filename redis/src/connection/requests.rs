@@ -8,11 +8,12 @@ use crate::broker::events::hears_commands;
 use crate::catalogue::categories::{audited, may_write};
 use crate::catalogue::table::{Access, Id, Plan, Spec};
 use crate::clients::ClientIo;
-use crate::local_commands;
+use crate::local_commands::{self, client::lists_all_nodes};
 use crate::protocol::error::CommandError;
 use crate::protocol::parse::{ARGUMENT_BYTES, Request};
 use crate::protocol::reply::Reply;
 use crate::state::command::{Command, Touched, Transaction};
+use crate::state::pending::Pending;
 use crate::state::session::Session;
 use crate::state::subscriptions::changes;
 use crate::store::READ_ONLY;
@@ -91,12 +92,19 @@ impl<IO: ClientIo> Connection<'_, IO> {
         };
         if let Err(error) = self.check_permitted(spec, &arguments) {
             self.server.metrics.resp(spec).reject();
-            self.refuse(error.into());
+            match spec.id {
+                Id::Exec => self.abort_transaction(&error),
+                _ => self.refuse(error.into()),
+            }
             return None;
         }
         if let Some(command) = audited(spec, &arguments) {
             let user = self.session.user.as_ref().map_or("", |user| &user.name);
             self.server.metrics.audit.command(user, self.client.ends.remote, &command);
+        }
+        if self.server.monitors.is_any() && !self.session.is_monitor {
+            let (now_ms, database) = (self.server.store.now_ms(), self.session.database);
+            self.server.monitors.show(now_ms, database, self.client, spec, &arguments);
         }
         self.client.last_command.store(spec.index(), Relaxed);
         let prepared = self.prepare(Command {
@@ -143,7 +151,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
                 spec.name
             )));
         }
-        if listens && self.session.transaction.keeps(spec.id) {
+        if (listens || spec.id == Id::Monitor) && self.session.transaction.keeps(spec.id) {
             return Err(CommandError::Fixed("ERR Command not allowed inside a transaction"));
         }
         Ok(())
@@ -161,7 +169,9 @@ impl<IO: ClientIo> Connection<'_, IO> {
         if is_queued {
             return Err(self.session.transaction.push(command, bytes_max)?);
         }
-        if command.plan == Plan::Answer {
+        if spec.id == Id::Client && lists_all_nodes(&command.arguments) {
+            command.outcome = Some(Ok(self.answer_locally(&command)));
+        } else if command.plan == Plan::Answer {
             if !hears_of_keys(&command) {
                 return Err(self.answer(&command));
             }
@@ -242,13 +252,22 @@ impl<IO: ClientIo> Connection<'_, IO> {
         let (since, spec) = (Instant::now(), command.spec);
         let reply = self.answer_locally(command);
         self.account(command, since, &reply);
-        if changes(spec.id) {
+        if changes(spec.id) || spec.id == Id::Monitor {
             self.session.subscriptions.confirmed_from = command.number + 1;
         }
         if spec.id == Id::Quit {
             self.input.reading = InputState::Closed;
         }
         reply
+    }
+
+    /// An EXEC that is refused ends the transaction, as in Redis.
+    fn abort_transaction(&mut self, error: &CommandError) {
+        self.session.transaction = Pending::default();
+        *self.client.choices.lock() = self.session.choices();
+        let why = error.to_string();
+        let why = why.strip_prefix("ERR ").unwrap_or(&why);
+        self.refuse(Reply::Error(format!("EXECABORT Transaction discarded because of: {why}")));
     }
 
     pub(super) fn refuse(&mut self, reply: Reply) {

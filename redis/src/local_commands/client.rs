@@ -2,14 +2,17 @@
 
 use super::client_filter::ClientFilter;
 use super::tracking::{choose_caching, redirect, track, tracking_info};
+use crate::broker::ClientLister;
 use crate::catalogue::table::COMMANDS;
 use crate::protocol::error::{CommandError, shown};
 use crate::protocol::parse::integer;
 use crate::protocol::reply::Reply;
 use crate::state::clients::{Client, Unblock};
+use crate::state::command::Command;
 use crate::state::server::Server;
 use crate::state::session::{Session, Silence};
 use bytes::Bytes;
+use std::sync::Weak;
 use std::sync::atomic::Ordering::Relaxed;
 
 /// `CLIENT subcommand …`
@@ -77,6 +80,11 @@ pub(crate) fn answer(
     }
 }
 
+/// Maximum size of the list that a node sends to another one: enough for 10,000 connections with usual names.
+const LISTED_BYTES_MAX: usize = 4 << 20;
+/// The ID of another node's connection is shown with a multiple of this added. The sum is exact in JavaScript.
+const IDS_OF_NODE: u64 = 100_000_000_000;
+
 /// Maximum length of a client or library name, in bytes.
 const PRINTABLE_BYTES_MAX: usize = 1024;
 
@@ -98,6 +106,47 @@ fn list(server: &Server, own: u64, filter: &[Bytes], now_ms: u64) -> Result<Repl
     let line =
         |client: &Client| if client.id == own { client.line(now_ms, "client|list") } else { line(client, now_ms) };
     Ok(Reply::verbatim(clients.iter().map(|client| line(client) + "\n").collect()))
+}
+
+/// Whether a command is a CLIENT LIST that covers other nodes. IDs are about this one.
+pub(crate) fn lists_all_nodes(arguments: &[Bytes]) -> bool {
+    let [_, subcommand, filter @ ..] = arguments else { return false };
+    subcommand.eq_ignore_ascii_case(b"list")
+        && ClientFilter::parse(filter, "").is_ok_and(|filter| !filter.has_ids())
+}
+
+/// Appends the connections of other nodes to a reply of CLIENT LIST, as far as a reply may be.
+pub(crate) async fn add_other_nodes(server: &Server, command: &mut Command) {
+    let Some(Ok(Reply::Verbatim(_, text))) = &mut command.outcome else { return };
+    let mut all = text.to_vec();
+    for lines in server.store.clients_of_other_nodes(&command.arguments[2..], command.scope.client).await {
+        if all.len() + lines.len() <= server.store.limits().connection_reply_bytes_max {
+            all.extend_from_slice(lines.as_bytes());
+        }
+    }
+    *text = all.into();
+}
+
+/// Lists the connections of a server for other nodes.
+#[derive(Debug)]
+pub(crate) struct Lister(pub(crate) Weak<Server>);
+
+impl ClientLister for Lister {
+    fn list(&self, filter: &[Bytes], member: u16) -> String {
+        let (Some(server), Ok(filter)) = (self.0.upgrade(), ClientFilter::parse(filter, "")) else {
+            return String::new();
+        };
+        let (now_ms, mut lines) = (server.store.now_ms(), String::new());
+        for client in server.clients.all().iter().filter(|client| filter.includes(client, 0, false, now_ms)) {
+            if lines.len() >= LISTED_BYTES_MAX {
+                break;
+            }
+            // With the ID as it is, CLIENT KILL at the other node would end an unrelated connection there.
+            let (id, line) = (client.id + (u64::from(member) + 1) * IDS_OF_NODE, line(client, now_ms));
+            lines.push_str(&format!("id={id} {}\n", line.split_once(' ').unwrap_or_default().1));
+        }
+        lines
+    }
 }
 
 fn line(client: &Client, now_ms: u64) -> String {
@@ -150,7 +199,7 @@ fn help() -> Reply {
         "GETNAME, SETNAME <name>, SETINFO <LIB-NAME|LIB-VER> <value>",
         "    What this connection says of itself.",
         "ID, INFO, LIST [<filter> <value> ...]",
-        "    This connection, and all of this node.",
+        "    This connection, and those of all nodes.",
         "KILL <ip:port>, KILL <filter> <value> [<filter> <value> ...]",
         "    End connections after the commands they have sent. Filters are ID, TYPE, USER, ADDR, LADDR, MAXAGE, SKIPME.",
         "NO-EVICT <ON|OFF>, NO-TOUCH <ON|OFF>",

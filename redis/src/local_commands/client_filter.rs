@@ -57,6 +57,11 @@ impl ClientFilter {
         Self { addresses: Some(address.clone()), skip_me: Some(false), ..Self::default() }
     }
 
+    /// Whether it selects connections by their IDs.
+    pub(crate) fn has_ids(&self) -> bool {
+        self.ids.is_some()
+    }
+
     /// Returns the user name that the filter selects, if any.
     pub(crate) fn user(&self) -> Option<&Bytes> {
         self.user.as_ref()

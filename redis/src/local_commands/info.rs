@@ -105,6 +105,7 @@ fn memory(client_bytes: usize) -> Fields {
         ("used_memory_rss_human", human(resident_bytes)),
         ("used_memory_peak", peak_bytes.to_string()),
         ("used_memory_peak_human", human(peak_bytes)),
+        ("used_memory_peak_perc", format!("{:.2}%", resident_bytes as f64 * 100.0 / peak_bytes.max(1) as f64)),
         ("total_system_memory", system_bytes.to_string()),
         ("total_system_memory_human", human(system_bytes)),
         // `used_memory` is the resident set size, so the ratio is always 1.

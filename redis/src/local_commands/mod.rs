@@ -47,6 +47,7 @@ pub(crate) fn answer(
         Id::Slowlog => server.slow_log.answer(arguments),
         Id::Latency => latency::answer(server, arguments),
         Id::Module => modules(arguments),
+        Id::Monitor => monitor(server, client, session),
         Id::Lastsave => Ok(Reply::number(server.store.now_ms() / 1000)),
         Id::Select => select(session, &arguments[1]),
         Id::Multi | Id::Discard | Id::Unwatch => session.transaction.answer(spec.id),
@@ -166,6 +167,20 @@ fn modules(arguments: &[Bytes]) -> Result<Reply, CommandError> {
     }
 }
 
+/// `MONITOR`
+fn monitor(server: &Server, client: &Client, session: &mut Session) -> Result<Reply, CommandError> {
+    if !session.user.as_ref().is_some_and(|user| user.may_monitor()) {
+        return Err(CommandError::Fixed("NOPERM MONITOR needs read access to all databases, keys and channels"));
+    }
+    if client.sidecar.load(std::sync::atomic::Ordering::Relaxed) {
+        let reason = "is not offered through a sidecar: connect to a node";
+        return Err(CommandError::Unsupported { what: String::from("monitor"), reason });
+    }
+    session.is_monitor = true;
+    server.monitors.set(client, true);
+    Ok(Reply::OK)
+}
+
 fn select(session: &mut Session, number: &Bytes) -> Result<Reply, CommandError> {
     session.database = parse_database(number)?;
     Ok(Reply::OK)
@@ -173,6 +188,9 @@ fn select(session: &mut Session, number: &Bytes) -> Result<Reply, CommandError> 
 
 fn reset(server: &Server, client: &Client, session: &mut Session) -> Reply {
     session.speak(Protocol::Resp2, client);
+    if session.is_monitor {
+        server.monitors.set(client, false);
+    }
     session.subscriptions.end(&server.broker, client);
     *session = Session::default();
     session.log_in(server.acl.anonymous(), client);

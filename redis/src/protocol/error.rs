@@ -143,7 +143,7 @@ fn request_text(error: &RequestError) -> String {
     match error {
         RequestError::NoRing => format!("LOADING {error}"),
         RequestError::Unavailable { .. } | RequestError::TimedOut(_) => format!("CLUSTERDOWN {error}"),
-        RequestError::Uncertain(_) => format!("UNCERTAIN {error}"),
+        RequestError::Uncertain(why) => format!("UNCERTAIN {}", without_code(why)),
         RequestError::Overloaded(_) => format!("OVERLOADED {error}"),
         RequestError::DiskFull(_) => format!("DISKFULL {error}"),
         RequestError::Storage(_) => format!("IOERR {error}"),
@@ -154,5 +154,29 @@ fn request_text(error: &RequestError) -> String {
             format!("ERR key too large ({bytes} bytes, limit {bytes_max})")
         }
         RequestError::TooManySiblings { .. } | RequestError::Invalid(_) => format!("ERR {error}"),
+    }
+}
+
+/// The text of an error that quotes another error reply, without that reply's code.
+fn without_code(text: &str) -> &str {
+    match text.split_once(' ') {
+        Some((code, rest)) if code.len() > 2 && code.bytes().all(|byte| byte.is_ascii_uppercase()) => {
+            without_code(rest)
+        }
+        _ => text,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_error_that_quotes_another_has_one_code() {
+        let quoting = |inner: RequestError| {
+            CommandError::from(RequestError::Uncertain(CommandError::from(inner).to_string())).to_string()
+        };
+        assert_eq!(quoting(RequestError::Uncertain("a node was lost".to_owned())), "UNCERTAIN a node was lost");
+        assert_eq!(quoting(RequestError::DiskFull("disk full".to_owned())), "UNCERTAIN disk full");
     }
 }

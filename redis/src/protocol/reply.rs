@@ -188,6 +188,10 @@ pub(crate) fn number_text(number: f64) -> String {
     if magnitude.is_infinite() {
         return String::from(if number > 0.0 { "inf" } else { "-inf" });
     }
+    // As Redis does, write all digits of an integer up to 2^62, and not the fewest that identify it.
+    if (2f64.powi(53)..=2f64.powi(62)).contains(&magnitude) {
+        return format!("{number:.0}");
+    }
     if magnitude != 0.0 && !(1e-5..1e21).contains(&magnitude) {
         let text = format!("{number:e}");
         return if text.contains("e-") { text } else { text.replace('e', "e+") };

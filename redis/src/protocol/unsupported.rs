@@ -32,7 +32,7 @@ static FAMILIES: &[Family] = &[
         reason: "works on a type that Annulus does not have: it has strings, counters, sets, hashes, lists, sorted sets and streams",
     },
     Family {
-        names: "bgrewriteaof bgsave clusterscan commandlog debug failover migrate monitor pfdebug pfselftest psync replconf replicaof \
+        names: "bgrewriteaof bgsave clusterscan commandlog debug failover migrate pfdebug pfselftest psync replconf replicaof \
                 save shutdown slaveof swapdb sync lolwut",
         reason: "belongs to how a Redis server is run; Annulus is run by its operator \
                  and tells about itself in INFO, /metrics and /ui",

@@ -3,6 +3,7 @@
 use super::clients::Clients;
 use super::error_counts::ErrorCounts;
 use super::home_slots::HomeSlots;
+use super::monitors::Monitors;
 use super::slots::SlotsCache;
 use super::slow_log::SlowLog;
 use super::tracking::Forgotten;
@@ -40,6 +41,8 @@ pub(crate) struct Server {
     pub(crate) runner: Runner,
     /// The slow log.
     pub(crate) slow_log: SlowLog,
+    /// Connections that have sent MONITOR.
+    pub(crate) monitors: Monitors,
     /// Counts of error replies, by their first word.
     pub(crate) errors: ErrorCounts,
     /// Subscriptions of the clients of this node.

@@ -27,6 +27,8 @@ pub(crate) struct Session {
     pub(crate) database: Database,
     /// Its pub/sub subscriptions.
     pub(crate) subscriptions: Subscriptions,
+    /// Whether it has sent MONITOR.
+    pub(crate) is_monitor: bool,
     /// Its client-side caching state.
     pub(crate) tracking: Tracking,
     /// Its open transaction.
@@ -91,7 +93,7 @@ impl Session {
 
     /// Whether the connection can receive messages. With RESP3, redirected invalidations arrive without a subscription.
     pub(crate) fn may_get_messages(&self) -> bool {
-        self.protocol == Protocol::Resp3 || !self.subscriptions.is_empty()
+        self.protocol == Protocol::Resp3 || self.is_monitor || !self.subscriptions.is_empty()
     }
 
     /// Whether the connection is restricted to subscriber commands, because a RESP2 client cannot distinguish messages from

@@ -2,6 +2,7 @@
 //! messages.
 
 use super::clients::Client;
+use super::monitors::is_monitored;
 use super::server::Server;
 use super::tracking::Forgotten;
 use crate::broker::{Broker, Delivery, FORGET, Message, Subscription};
@@ -159,6 +160,9 @@ pub(crate) fn notified_key(message: &Message) -> Option<Bytes> {
 
 /// Converts a delivery to the push message that its subscriber receives.
 pub(crate) fn delivered(delivery: Delivery, protocol: Protocol) -> Reply {
+    if is_monitored(&delivery) {
+        return Reply::State(String::from_utf8_lossy(&delivery.message.payload).into_owned());
+    }
     let Delivery { message: Message { channel, payload, sharded }, pattern } = delivery;
     if channel == FORGET {
         let key = if payload.is_empty() { Forgotten::Everything } else { Forgotten::Keys(vec![payload]) };

@@ -4,7 +4,7 @@ use super::messages::Listing;
 use super::snapshot_store::SnapshotStore;
 use crate::catalogue::events::events;
 use crate::catalogue::table::{Access, Id, Spec};
-use crate::commands::plain::{ping, time};
+use crate::commands::plain::{info_of_any_node, ping, time};
 use crate::commands::scan::{self, ScanOptions};
 use crate::commands::store::{Scope, Store, parse_database};
 use crate::commands::{annulus, dispatch};
@@ -35,6 +35,7 @@ pub(crate) fn carry_out(
         Id::Ping => ping(arguments),
         Id::Echo => Ok(Reply::Bulk(arguments[1].clone())),
         Id::Time => Ok(time(store.now_us())),
+        Id::Info => Ok(info_of_any_node(&arguments[1..])),
         Id::Select => {
             scope.database = parse_database(&arguments[1])?;
             Ok(Reply::OK)

@@ -250,6 +250,12 @@ impl User {
         self.keys.iter().any(|of| of.read && glob::matches(&of.pattern, key))
     }
 
+    /// Whether it may see the commands of all clients: it needs MONITOR, and read access to all keys and channels.
+    pub(crate) fn may_monitor(&self) -> bool {
+        let reads_all = self.keys.iter().any(|keys| keys.read && keys.pattern == ANY);
+        self.commands[Id::Monitor as usize].command && reads_all && self.channels.contains(&ANY)
+    }
+
     /// Checks that the user may execute a command. For front ends other than RESP.
     ///
     /// # Errors

@@ -12,6 +12,7 @@ mod field_expiry;
 mod functions;
 mod lately;
 mod leaving;
+mod libraries;
 mod memory;
 mod ordering;
 mod pressure;

@@ -1,0 +1,77 @@
+//! MONITOR: the connections that are shown the commands which clients send to this node.
+
+use super::clients::Client;
+use crate::broker::{Delivery, Mailbox, Message};
+use crate::catalogue::categories::categories;
+use crate::catalogue::subcommands;
+use crate::catalogue::table::{Id, Spec};
+use crate::database::Database;
+use bytes::Bytes;
+use parking_lot::RwLock;
+use std::fmt::Write as _;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+
+/// A line shows this many bytes of a command's arguments at most.
+const SHOWN_BYTES_MAX: usize = 16 << 10;
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(crate) struct Monitors {
+    /// Whether there are any. Without them, a command pays only for reading this.
+    is_any: AtomicBool,
+    mailboxes: RwLock<Vec<Arc<Mailbox>>>,
+}
+
+impl Monitors {
+    /// Starts or stops showing commands to a connection.
+    pub(crate) fn set(&self, client: &Client, is_monitor: bool) {
+        let mut mailboxes = self.mailboxes.write();
+        mailboxes.retain(|mailbox| !Arc::ptr_eq(mailbox, &client.mailbox));
+        mailboxes.extend(is_monitor.then(|| client.mailbox.clone()));
+        self.is_any.store(!mailboxes.is_empty(), Relaxed);
+    }
+
+    pub(crate) fn is_any(&self) -> bool {
+        self.is_any.load(Relaxed)
+    }
+
+    /// Shows a command to all monitors. As in Redis, administrative commands are left out.
+    pub(crate) fn show(&self, now_ms: u64, database: Database, client: &Client, spec: &Spec, arguments: &[Bytes]) {
+        let subcommand = arguments.get(1).and_then(|word| subcommands::find(spec.name, word));
+        if categories(spec, subcommand.map(|(_, name)| name)).contains(&"admin") {
+            return;
+        }
+        let (seconds, micros) = (now_ms / 1000, now_ms % 1000 * 1000);
+        let mut line = format!("{seconds}.{micros:06} [{} {}]", database.number(), client.address());
+        let mut bytes_left = SHOWN_BYTES_MAX;
+        for (index, argument) in arguments.iter().enumerate() {
+            let is_secret = (spec.id == Id::Auth && index > 0) || (spec.id == Id::Hello && index > 1);
+            let argument: &[u8] = if is_secret { b"(redacted)" } else { argument };
+            quote(&argument[..argument.len().min(bytes_left)], &mut line);
+            let Some(left) = bytes_left.checked_sub(argument.len() + 1) else {
+                line.push_str(" ...");
+                break;
+            };
+            bytes_left = left;
+        }
+        let message = Message { channel: Bytes::new(), payload: line.into(), sharded: true };
+        let delivery = Delivery { message, pattern: Some(Bytes::new()) };
+        self.mailboxes.read().iter().for_each(|mailbox| mailbox.put(delivery.clone()));
+    }
+}
+
+/// Whether a delivery is a line of MONITOR. Nothing that is published looks like one: shard channels have no patterns.
+pub(crate) fn is_monitored(delivery: &Delivery) -> bool {
+    delivery.message.sharded && delivery.pattern.is_some()
+}
+
+/// Appends an argument with the escapes of redis-cli.
+fn quote(argument: &[u8], line: &mut String) {
+    line.push_str(" \"");
+    for byte in argument {
+        // Writing to a string cannot fail.
+        let _ = if *byte == b'\'' { line.write_char('\'') } else { write!(line, "{}", byte.escape_ascii()) };
+    }
+    line.push('"');
+}

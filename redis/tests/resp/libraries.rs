@@ -1,0 +1,135 @@
+//! Behavior of Redis 8 that the test suites of client libraries depend on.
+
+use crate::memory::{Memory, Served, acl_file, connect, exchange, patient, serve};
+use annulus_redis::config::Limits;
+use redis::FromRedisValue;
+use redis::aio::MultiplexedConnection;
+
+async fn client(served: &Served) -> MultiplexedConnection {
+    patient(&redis::Client::open(format!("redis://{}", served.address)).unwrap()).await
+}
+
+async fn query<T: FromRedisValue>(client: &mut MultiplexedConnection, line: &str) -> T {
+    let words: Vec<&str> = line.split(' ').collect();
+    redis::cmd(words[0]).arg(&words[1..]).query_async(client).await.unwrap()
+}
+
+#[tokio::test]
+async fn xtrim_removes_no_more_entries_than_its_limit() {
+    let served = serve(Memory::new(Limits::default())).await;
+    let mut client = client(&served).await;
+    for _ in 0..350 {
+        query::<String>(&mut client, "XADD s * a b").await;
+    }
+    assert_eq!(query::<u64>(&mut client, "XTRIM s MAXLEN ~ 0 LIMIT 100").await, 100);
+    query::<String>(&mut client, "XADD s MINID ~ 99999999999999 LIMIT 100 * a b").await;
+    assert_eq!(query::<u64>(&mut client, "XTRIM s MAXLEN ~ 0 LIMIT 0").await, 151);
+}
+
+#[tokio::test]
+async fn large_integer_scores_have_all_their_digits() {
+    let served = serve(Memory::new(Limits::default())).await;
+    let mut client = client(&served).await;
+    for (score, expected) in [
+        ("111612345678901234", "111612345678901232"),
+        ("-111612345678901234", "-111612345678901232"),
+        ("4611686018427387904", "4611686018427387904"),
+        ("4611686018427388904", "4611686018427389000"),
+    ] {
+        query::<u64>(&mut client, &format!("ZADD z {score} m")).await;
+        assert_eq!(query::<String>(&mut client, "ZSCORE z m").await, expected);
+    }
+}
+
+#[tokio::test]
+async fn a_refused_exec_ends_the_transaction() {
+    let (_served, mut connection) = connect(Limits::default()).await;
+    let aborted = "-EXECABORT Transaction discarded because of: wrong number of arguments for 'exec' command";
+    let replies = format!("+OK\r\n+QUEUED\r\n{aborted}\r\n$-1\r\n");
+    exchange(&mut connection, b"MULTI\r\nSET a 1\r\nEXEC x\r\nGET a\r\n", &replies).await;
+}
+
+#[tokio::test]
+async fn info_has_the_peak_percentage_and_works_in_scripts() {
+    let served = serve(Memory::new(Limits::default())).await;
+    let mut client = client(&served).await;
+    let memory: String = query(&mut client, "INFO memory").await;
+    assert!(
+        memory.lines().any(|line| line.starts_with("used_memory_peak_perc:") && line.ends_with('%')),
+        "{memory}"
+    );
+    let whole: String = query(&mut client, "INFO").await;
+    let of_script: String = query(&mut client, "EVAL return(redis.call('INFO')) 0").await;
+    assert!(of_script.lines().all(|line| whole.lines().any(|known| known == line)), "{of_script}");
+    let server: String = query(&mut client, "EVAL return(redis.call('INFO','server')) 1 key").await;
+    assert!(server.contains("redis_version:7.") && !server.contains("role:"), "{server}");
+}
+
+#[tokio::test]
+async fn small_hashes_keep_the_order_of_insertion() {
+    let served = serve(Memory::new(Limits::default())).await;
+    let (mut client, mut expected) = (client(&served).await, Vec::<String>::new());
+    // The values spread it over several pages.
+    let value = "v".repeat(60);
+    for step in 0..1500u32 {
+        let field = format!("f{}", step.wrapping_mul(2_654_435_761) % 401);
+        if step % 4 == 3 {
+            query::<u64>(&mut client, &format!("HDEL h {field}")).await;
+            expected.retain(|known| *known != field);
+        } else {
+            query::<u64>(&mut client, &format!("HSET h {field} {value}")).await;
+            expected.extend((!expected.contains(&field)).then_some(field));
+        }
+    }
+    query::<u64>(&mut client, "COPY h copied").await;
+    let dump: Vec<u8> = query(&mut client, "DUMP h").await;
+    redis::cmd("RESTORE").arg("restored").arg(0).arg(dump).exec_async(&mut client).await.unwrap();
+    for key in ["h", "copied", "restored"] {
+        assert_eq!(query::<Vec<String>>(&mut client, &format!("HKEYS {key}")).await, expected, "{key}");
+    }
+
+    query::<u64>(&mut client, "HSET small one 1 two 2 three 3 four 4").await;
+    query::<Vec<u64>>(&mut client, "HPEXPIRE small 60000 FIELDS 1 two").await;
+    served.store.ahead_ms.store(120_000, std::sync::atomic::Ordering::SeqCst);
+    assert_eq!(query::<Vec<u64>>(&mut client, "HVALS small").await, [1, 3, 4]);
+    query::<u64>(&mut client, "HINCRBY small two 5").await;
+    let pairs = ["one", "1", "three", "3", "four", "4", "two", "5"];
+    assert_eq!(query::<Vec<String>>(&mut client, "HGETALL small").await, pairs);
+    assert_eq!(query::<(u64, Vec<String>)>(&mut client, "HSCAN small 0").await.1, pairs);
+}
+
+#[tokio::test]
+async fn hashes_of_earlier_levels_and_large_ones_have_all_their_fields() {
+    let earlier = serve(Memory::of_level(Limits::default(), 4)).await;
+    query::<u64>(&mut client(&earlier).await, "HSET h one 1 two 2 three 3").await;
+    let served = serve(earlier.store.at_level(5)).await;
+    let mut client = client(&served).await;
+    query::<u64>(&mut client, "HSET h four 4").await;
+    assert_eq!(query::<Vec<String>>(&mut client, "HKEYS h").await, ["four", "one", "three", "two"]);
+    let pairs: String = (0..600).map(|number| format!(" f{number} v")).collect();
+    query::<u64>(&mut client, &format!("HSET large{pairs}")).await;
+    query::<u64>(&mut client, "HDEL large f7").await;
+    assert_eq!(query::<Vec<String>>(&mut client, "HKEYS large").await.len(), 599);
+}
+
+#[tokio::test]
+async fn monitor_shows_commands_without_passwords_until_reset() {
+    use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+    let (_directory, limits) = acl_file("user default on nopass ~* &* +@all\nuser app on >secret ~app:* +@all\n");
+    let (served, mut monitor) = connect(limits).await;
+    exchange(&mut monitor, b"MONITOR\r\n", "+OK\r\n").await;
+    let mut other = tokio::net::TcpStream::connect(served.address).await.unwrap();
+    let request = b"SELECT 2\r\nSET \"a b\" \"x\\n\\xff\"\r\nSLOWLOG LEN\r\nAUTH app secret\r\n";
+    exchange(&mut other, request, "+OK\r\n+OK\r\n:0\r\n+OK\r\n").await;
+    let (address, mut lines) = (other.local_addr().unwrap(), BufReader::new(&mut monitor).lines());
+    for (database, command) in
+        [(0, r#""SELECT" "2""#), (2, r#""SET" "a b" "x\n\xff""#), (2, r#""AUTH" "(redacted)" "(redacted)""#)]
+    {
+        let line = lines.next_line().await.unwrap().unwrap();
+        assert!(line.starts_with('+') && line.ends_with(&format!(" [{database} {address}] {command}")), "{line}");
+    }
+    monitor.write_all(b"RESET\r\n").await.unwrap();
+    exchange(&mut monitor, b"", "+RESET\r\n").await;
+    exchange(&mut other, b"PING\r\nMONITOR\r\n", "+PONG\r\n-NOPERM").await;
+    exchange(&mut monitor, b"PING\r\n", "+PONG\r\n").await;
+}
