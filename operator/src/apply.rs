@@ -343,6 +343,7 @@ impl ActionExecutor<'_> {
         } = self.built;
         if let Some(name) = user_secret {
             self.keep_user(name).await?;
+            unless_refused(self.apply_secret_template(name).await, &mut applied.refused)?;
         }
         let refused = &mut applied.refused;
         unless_refused(self.apply_one(nodes_service).await, refused)?;
@@ -389,8 +390,8 @@ impl ActionExecutor<'_> {
         }
     }
 
-    /// Creates the default user's Secret if it is missing. Its contents are never changed afterwards, because applications have
-    /// read them. The PVCs are added as owners, so that the Secret is deleted only with the last of them.
+    /// Creates the default user's Secret if it is missing. Its password is never changed afterwards, because applications have
+    /// read it. The PVCs are added as owners, so that the Secret is deleted only with the last of them.
     async fn keep_user(&self, name: &str) -> Result<(), ApplyError> {
         let api = self.api::<Secret>();
         let owners = build::user_owners(self.cluster, &self.seen.observed.volumes);
@@ -408,6 +409,21 @@ impl ActionExecutor<'_> {
             }
         };
         secret.metadata.owner_references = Some(owners);
+        store(&api, &secret).await.map_err(|source| ApplyError::Write { what: what(), source })
+    }
+
+    /// Updates what `spec.auth.secretTemplate` adds to the Secret of the cluster's user.
+    async fn apply_secret_template(&self, name: &str) -> Result<(), ApplyError> {
+        let (api, what) = (self.api::<Secret>(), || format!("Secret {name}"));
+        let found = api.get(name).await.map_err(|source| ApplyError::Read { what: what(), source })?;
+        let mut secret = found.clone();
+        build::apply_template(
+            &mut secret,
+            self.cluster.spec.auth.as_ref().and_then(|auth| auth.secret_template.as_ref()),
+        );
+        if secret == found {
+            return Ok(());
+        }
         store(&api, &secret).await.map_err(|source| ApplyError::Write { what: what(), source })
     }
 

@@ -10,7 +10,7 @@ use self::jobs::JobRound;
 use crate::api_server::Object;
 use crate::apply::{ActionExecutor, Applied, ApplyError, store_status};
 use crate::build::{self, Built, Defaults};
-use crate::crd::{KeyValueCluster, KeyValueClusterStatus};
+use crate::crd::{KeyValueCluster, KeyValueClusterStatus, SecretTemplate};
 use crate::jobs::JobReport;
 use crate::metrics::{ClusterLabels, Metrics};
 use crate::nodes::{Credentials, GrpcNodes};
@@ -84,6 +84,8 @@ pub struct Operator {
 struct Memory {
     published: Option<Published>,
     refreshed: Option<Instant>,
+    /// The template of the default user's Secret in the last reconcile.
+    secret_template: Option<SecretTemplate>,
     /// The cached stable objects, and when they were read.
     stable: Option<(Instant, StableObjects)>,
     /// The cached credentials, and when they were read.
@@ -439,7 +441,14 @@ fn recent_stable_objects(operator: &Operator, cluster: &KeyValueCluster) -> Opti
 /// Fills in the observations that depend on time: whether an epoch was just published, and whether the objects are due to be
 /// reapplied, which reverts manual edits.
 fn fill_in_times(operator: &Operator, cluster: &KeyValueCluster, seen: &mut Seen) {
-    let (published, refreshed) = operator.remember(cluster, |memory| (memory.published, memory.refreshed));
+    let template = cluster.spec.auth.as_ref().and_then(|auth| auth.secret_template.clone());
+    let (published, refreshed) = operator.remember(cluster, |memory| {
+        // The Secret has no fingerprint by which a change would be noticed.
+        if memory.secret_template != template {
+            (memory.secret_template, memory.refreshed) = (template, None);
+        }
+        (memory.published, memory.refreshed)
+    });
     let rest = published.and_then(|last| last.rest(operator.beat, Instant::now()));
     seen.observed.published_just_now = rest.is_some();
     let due = refreshed.is_none_or(|at| at.elapsed() >= operator.resync);

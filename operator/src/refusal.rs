@@ -73,6 +73,9 @@ fn built_from(cluster: &KeyValueCluster, built: &Built, refusal: &Refusal) -> Op
     if refusal.kind == CLAIM {
         return Some(cluster.spec.storage.size.clone());
     }
+    if refusal.kind == "Secret" {
+        return serde_json::to_string(&cluster.spec.auth).ok();
+    }
     let of_refused = |(kind, name): &(&str, String)| *kind == refusal.kind && *name == refusal.name;
     built.fingerprints().into_iter().find(|(key, _)| of_refused(key)).and_then(|(_, fingerprint)| fingerprint)
 }
@@ -118,6 +121,8 @@ const STATEFUL_SET: [(&str, &str); 10] = [
 const SERVICE: [(&str, &str); 2] = [("metadata.", "spec.service."), ("spec.", "spec.service.")];
 const CRON_JOB: [(&str, &str); 2] =
     [("spec.schedule", "spec.backup.schedule"), ("spec.jobTemplate.spec.template.spec.", "spec.podTemplate.")];
+const SECRET: [(&str, &str); 2] =
+    [("metadata.", "spec.auth.secretTemplate."), ("data", "spec.auth.secretTemplate.data")];
 const JOB: [(&str, &str); 1] = [("spec.template.spec.", "spec.podTemplate.")];
 const NETWORK_POLICY: [(&str, &str); 1] = [("spec.ingress[0].from", "spec.networkPolicyPeers")];
 const VOLUME_CLAIM: [(&str, &str); 1] = [("spec", "spec.storage.size")];
@@ -136,6 +141,7 @@ fn in_spec(kind: &str, field: &str) -> String {
         "NetworkPolicy" | "networkpolicies" => &NETWORK_POLICY,
         "CronJob" | "cronjobs" => &CRON_JOB,
         "Job" | "jobs" => &JOB,
+        "Secret" | "secrets" => &SECRET,
         CLAIM | "persistentvolumeclaims" => &VOLUME_CLAIM,
         _ => &[],
     };

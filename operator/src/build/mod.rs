@@ -7,6 +7,7 @@ mod jobs;
 mod network_policy;
 mod pdb;
 mod ring_config_map;
+mod secret_template;
 mod services;
 mod stateful_set;
 mod user_secret;
@@ -25,6 +26,7 @@ pub use jobs::{Command, Purpose, REQUEST, Request, RequestError, cron_job, cron_
 pub use network_policy::{jobs_policy, jobs_policy_name, network_policy};
 pub use pdb::pod_disruption_budget;
 pub use ring_config_map::{RING_KEY, SIGNATURE_KEY, ring_config_map, ring_config_map_name, signed_ring};
+pub use secret_template::apply_template;
 pub use services::{
     PEER_PORT, RESP_PORT, client_service, clients_wait, copies_too_late, follows, is_closed, node_address,
     nodes_service, taken_over,

@@ -51,10 +51,10 @@ pub fn user_owners(cluster: &KeyValueCluster, volumes: &[Volume]) -> Vec<OwnerRe
     cluster.controller_owner_ref(&()).into_iter().chain(kept).collect()
 }
 
-/// Builds the default user's Secret. `password` must not need escaping in a URL.
+/// Builds the default user's Secret, without the additions of a template.
 #[must_use]
 pub fn user_secret(cluster: &KeyValueCluster, password: &str) -> Secret {
-    let mut data = connection(cluster, USER, password);
+    let mut data = connection(cluster, USER, password, 0);
     let hash = sha256(password);
     data.insert(ACL_KEY.to_owned(), format!("# overlap\nuser {USER} on #{hash} allkeys allchannels +@all\n"));
     Secret { metadata: metadata(cluster, users(cluster).0), string_data: Some(data), ..Secret::default() }
@@ -75,15 +75,16 @@ pub fn key_value_user_secret_name(user: &KeyValueUser) -> String {
 }
 
 /// Builds the Secret of a `KeyValueUser`, which a sidecar can mount directly. `authorities` are the CA certificates that clients
-/// use to verify nodes.
+/// use to verify nodes. `database` is the database that the URL selects.
 #[must_use]
 pub fn key_value_user_secret(
     cluster: &KeyValueCluster,
     user: &KeyValueUser,
     password: &str,
     authorities: &str,
+    database: i32,
 ) -> Secret {
-    let mut data = connection(cluster, &login(user), password);
+    let mut data = connection(cluster, &login(user), password, database);
     data.insert(CLIENTS_KEY.to_owned(), authorities.to_owned());
     Secret {
         metadata: ObjectMeta {
@@ -105,11 +106,12 @@ pub fn sha256(text: &str) -> String {
 }
 
 /// Returns the Secret entries with the cluster's address and a user's credentials.
-fn connection(cluster: &KeyValueCluster, user: &str, password: &str) -> BTreeMap<String, String> {
+fn connection(cluster: &KeyValueCluster, user: &str, password: &str, database: i32) -> BTreeMap<String, String> {
     let host = format!("{}.{}.svc", cluster.name_any(), cluster.namespace().unwrap_or_default());
     let port = services::RESP_PORT;
     let scheme = if client_tls(cluster) == ClientTls::Required { "rediss" } else { "redis" };
-    let url = format!("{scheme}://{user}:{password}@{host}:{port}");
+    let path = if database == 0 { String::new() } else { format!("/{database}") };
+    let url = format!("{scheme}://{user}:{}@{host}:{port}{path}", url_escaped(password));
     let data = [
         ("user", user.to_owned()),
         ("password", password.to_owned()),
@@ -118,4 +120,13 @@ fn connection(cluster: &KeyValueCluster, user: &str, password: &str) -> BTreeMap
         ("REDIS_URL", url),
     ];
     data.map(|(key, value)| (key.to_owned(), value)).into()
+}
+
+/// Percent-encodes all but the unreserved characters of a URL.
+pub(super) fn url_escaped(text: &str) -> String {
+    let escape = |byte: u8| match byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
+        true => char::from(byte).to_string(),
+        false => format!("%{byte:02X}"),
+    };
+    text.bytes().map(escape).collect()
 }

@@ -20,7 +20,9 @@ pub use spec::{
 pub use status::{
     DATA_LOST, KeyValueClusterStatus, LastRebalance, LostData, NodeVolume, RebalanceStatus, RingStatus,
 };
-pub use user::{ClusterReference, KeyValueUser, KeyValueUserSpec, KeyValueUserStatus};
+pub use user::{
+    ClusterReference, KeyValueUser, KeyValueUserSpec, KeyValueUserStatus, PasswordSource, SecretTemplate,
+};
 
 use kube::CustomResourceExt;
 use serde_json::{Map, Value, json};

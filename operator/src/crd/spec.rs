@@ -1,6 +1,6 @@
 //! The spec of a `KeyValueCluster`.
 
-use super::{Backup, ClientService, KeyValueClusterStatus, PodTemplate, Restore};
+use super::{Backup, ClientService, KeyValueClusterStatus, PodTemplate, Restore, SecretTemplate};
 use k8s_openapi::api::core::v1::ResourceRequirements;
 use k8s_openapi::api::networking::v1::NetworkPolicyPeer;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
@@ -246,9 +246,12 @@ pub struct Auth {
     #[serde(default = "users_key")]
     #[schemars(length(min = 1, max = 253))]
     pub key: String,
-    /// Other namespaces whose KeyValueUsers may log in. Each entry has a `name`, and an optional `keyPrefix` such as `shop:`,
-    /// which restricts its users to keys with that prefix. By default, only KeyValueUsers in the cluster's own namespace may log
-    /// in. Changes take effect within two minutes, without a restart.
+    /// Additions to the Secret `NAME-user`, which exists unless `secretName` is set.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub secret_template: Option<SecretTemplate>,
+    /// Other namespaces whose KeyValueUsers may log in. Each entry has a `name`, an optional `keyPrefix` such as `shop:`, which
+    /// restricts its users to keys with that prefix, and optional `databases`, which restricts them to those databases. By default,
+    /// only KeyValueUsers in the cluster's own namespace may log in. Changes take effect within two minutes, without a restart.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 1000))]
     #[x_kube(merge_strategy = ListMerge::Map(vec![String::from("name")]))]
@@ -272,6 +275,11 @@ pub struct UserNamespace {
             .message("spec.auth.namespaces[].keyPrefix must be what keys begin with, such as 'shop:', and no pattern; remove spaces, '*' and other signs of patterns")
     )]
     pub key_prefix: String,
+    /// The databases to which its users are limited, for applications that cannot prefix their keys. They may not run administrative
+    /// commands, `FLUSHALL`, `FUNCTION` and `SCRIPT FLUSH`. Without a `keyPrefix`, they may run `FLUSHDB`. Default: all databases.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 16), inner(range(min = 0, max = 15)))]
+    pub databases: Vec<i32>,
 }
 
 /// Whether clients must authenticate.
@@ -398,7 +406,13 @@ pub struct Rebalance {
 
 impl Default for Auth {
     fn default() -> Self {
-        Self { mode: AuthMode::Required, secret_name: None, key: users_key(), namespaces: Vec::new() }
+        Self {
+            mode: AuthMode::Required,
+            secret_name: None,
+            key: users_key(),
+            secret_template: None,
+            namespaces: Vec::new(),
+        }
     }
 }
 

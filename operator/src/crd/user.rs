@@ -4,6 +4,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 /// The cluster that the user can log in to, and the user's permissions.
 #[derive(CustomResource, KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
@@ -40,13 +41,57 @@ pub struct KeyValueUserSpec {
     /// The cluster that the user can log in to.
     pub cluster: ClusterReference,
     /// Keys, channels and commands that the user may access, as Redis ACL rules, such as `~shop:* &shop:* +@all -@dangerous`.
-    /// Changes take effect within two minutes, without a restart.
+    /// `db=1,2` restricts the user to those databases. Changes take effect within two minutes, without a restart.
     #[schemars(length(min = 1, max = 4096))]
     #[x_kube(
-        validation = Rule::new(r"(self + ' ').matches(r'^\s*(([~&%+-]\S+|(?i:(all|reset)(keys|channels)|(all|no)commands))\s+)+$')")
-            .message("spec.rules must hold nothing but rules about keys, channels and commands, such as '~shop:* &shop:* +@all -@dangerous'; remove others, for the operator sets the password")
+        validation = Rule::new(r"(self + ' ').matches(r'^\s*(([~&%+-]\S+|(?i:(all|reset)(keys|channels|dbs)|(all|no)commands|db=[0-9,]+))\s+)+$')")
+            .message("spec.rules must hold nothing but rules about keys, channels, databases and commands, such as '~shop:* &shop:* +@all -@dangerous'; remove others, for the operator sets the password")
     )]
     pub rules: String,
+    /// Takes the password from a Secret in the user's namespace, so that it can be the same in a standby cluster. Changes take effect
+    /// within three minutes. Default: the operator generates a password.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub password_from: Option<PasswordSource>,
+    /// Additions to the Secret `NAME-kvuser`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub secret_template: Option<SecretTemplate>,
+}
+
+/// A key of a Secret.
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq, Eq)]
+#[serde(rename_all = "camelCase")]
+pub struct PasswordSource {
+    /// Name of the Secret.
+    #[schemars(length(min = 1, max = 253))]
+    pub secret_name: String,
+    /// The key that holds the password.
+    #[serde(default = "password")]
+    #[schemars(length(min = 1, max = 253))]
+    pub key: String,
+}
+
+fn password() -> String {
+    "password".to_owned()
+}
+
+/// Additions to a Secret that the operator writes.
+#[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+#[serde(rename_all = "camelCase")]
+pub struct SecretTemplate {
+    /// More keys, such as `REDIS_PASSWORD: $(password)`. `$(KEY)` is replaced by one of the operator's keys: `host`, `port`, `user`,
+    /// `password` or `REDIS_URL`. `$(urlPassword)` is the password escaped for a URL. Other text stays as it is.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[x_kube(
+        validation = Rule::new("['host', 'port', 'user', 'password', 'REDIS_URL', 'ca.crt', 'acl'].all(key, !(key in self))")
+            .message("secretTemplate.data cannot replace the keys host, port, user, password, REDIS_URL, ca.crt and acl; choose another name")
+    )]
+    pub data: BTreeMap<String, String>,
+    /// Labels of the Secret.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub labels: BTreeMap<String, String>,
+    /// Annotations of the Secret.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub annotations: BTreeMap<String, String>,
 }
 
 /// Reference to a `KeyValueCluster`.
@@ -75,7 +120,7 @@ pub struct KeyValueUserStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub observed_generation: Option<i64>,
     /// Name of the Secret with the connection details: `REDIS_URL`, its parts `host`, `port`, `user` and `password`, and `ca.crt`
-    /// for TLS. Delete the Secret to rotate the password.
+    /// for TLS. Delete the Secret to rotate a generated password.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret_name: Option<String>,
 }

@@ -2,44 +2,89 @@
 
 use super::NotReady;
 use crate::build::{login, sha256};
-use crate::crd::{KeyValueCluster, KeyValueUser};
+use crate::crd::{KeyValueCluster, KeyValueUser, UserNamespace};
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 
 /// How long the previous password stays valid after a rotation. Nodes need up to two minutes to load the new one, and then
 /// applications have to restart.
 const OVERLAP_SECONDS: i64 = 300;
+/// The number of databases.
+const DATABASES: i32 = 16;
 /// Rules appended for users that are restricted to a key prefix. These commands affect all keys or other clients.
 const KEPT_TO_A_PART: &str = "-@admin -flushall -flushdb -function -script|flush";
+/// The same for users that are limited only to databases. They may flush those.
+const KEPT_TO_DATABASES: &str = "-@admin -flushall -function -script|flush";
 
 /// Returns a user's effective ACL rules in a cluster.
 ///
 /// # Errors
 /// Fails with [`NotReady`] if the cluster does not admit the user, or does not allow its rules.
 pub fn rules(cluster: &KeyValueCluster, user: &KeyValueUser) -> Result<String, NotReady> {
-    let prefix =
-        key_prefix(cluster, &user.namespace().unwrap_or_default()).ok_or_else(|| NotReady::missing(user))?;
+    let limits = limits(cluster, &user.namespace().unwrap_or_default()).ok_or_else(|| NotReady::missing(user))?;
     // Split on all whitespace and rejoin with spaces, so that a rule cannot inject another line.
     let mut rules: Vec<&str> = user.spec.rules.split_whitespace().collect();
-    for rule in &rules {
-        if !keeps_to(prefix, rule).ok_or(NotReady::NoRule)? {
-            return Err(NotReady::Prefix { rule: (*rule).to_owned(), prefix: prefix.to_owned() });
-        }
+    rules.iter().try_for_each(|rule| check(&limits, rule))?;
+    let all_allowed = database_rule(&limits.databases);
+    if !limits.databases.is_empty() && rules.iter().all(|rule| databases_of(rule).is_none()) {
+        rules.push(&all_allowed);
     }
-    if !prefix.is_empty() {
-        rules.push(KEPT_TO_A_PART);
-    }
+    rules.extend(restrictions(&limits));
     Ok(rules.join(" "))
 }
 
-/// Returns the required prefix of keys and channels for a namespace's users, or `None` if the cluster does not admit the
-/// namespace.
-fn key_prefix<'a>(cluster: &'a KeyValueCluster, namespace: &str) -> Option<&'a str> {
+/// The database that the URL of a user with these rules selects: the lowest that it may use.
+#[must_use]
+pub fn first_database(rules: &str) -> i32 {
+    rules
+        .split(' ')
+        .filter_map(databases_of)
+        .next_back()
+        .and_then(|allowed| allowed.into_iter().min())
+        .unwrap_or(0)
+}
+
+/// Returns the restrictions on a namespace's users, or `None` if the cluster does not admit the namespace.
+fn limits(cluster: &KeyValueCluster, namespace: &str) -> Option<UserNamespace> {
     if cluster.namespace().as_deref() == Some(namespace) {
-        return Some("");
+        return Some(UserNamespace::default());
     }
-    let mut allowed = cluster.spec.auth.iter().flat_map(|auth| &auth.namespaces);
-    allowed.find(|allowed| allowed.name == namespace).map(|allowed| allowed.key_prefix.as_str())
+    cluster.spec.auth.iter().flat_map(|auth| &auth.namespaces).find(|allowed| allowed.name == namespace).cloned()
+}
+
+/// The rules that are appended for users with these limits.
+fn restrictions(limits: &UserNamespace) -> Option<&'static str> {
+    match (limits.key_prefix.is_empty(), limits.databases.is_empty()) {
+        (false, _) => Some(KEPT_TO_A_PART),
+        (true, false) => Some(KEPT_TO_DATABASES),
+        (true, true) => None,
+    }
+}
+
+fn check(limits: &UserNamespace, rule: &str) -> Result<(), NotReady> {
+    let UserNamespace { key_prefix, databases, .. } = limits;
+    match databases_of(rule) {
+        Some(named) if databases.is_empty() || named.iter().all(|named| databases.contains(named)) => Ok(()),
+        Some(_) => Err(NotReady::Databases { rule: rule.to_owned(), allowed: database_rule(databases) }),
+        None if keeps_to(key_prefix, rule).ok_or(NotReady::NoRule)? => Ok(()),
+        None => Err(NotReady::Prefix { rule: rule.to_owned(), prefix: key_prefix.clone() }),
+    }
+}
+
+/// The databases that a rule allows, in the place of those before; `None`: it is not a valid rule about databases.
+fn databases_of(rule: &str) -> Option<Vec<i32>> {
+    match rule.to_ascii_lowercase().as_str() {
+        "alldbs" => Some((0..DATABASES).collect()),
+        "resetdbs" => Some(Vec::new()),
+        rule => {
+            let number = |text: &str| text.parse().ok().filter(|number| (0..DATABASES).contains(number));
+            rule.strip_prefix("db=")?.split(',').map(number).collect()
+        }
+    }
+}
+
+fn database_rule(databases: &[i32]) -> String {
+    format!("db={}", databases.iter().map(i32::to_string).collect::<Vec<_>>().join(","))
 }
 
 /// Returns whether a rule grants access only to keys and channels that start with `prefix`. Returns `None` for a rule that is not
@@ -97,9 +142,11 @@ pub(super) fn namespace_of(line: &str) -> &str {
 /// Returns whether the cluster's current spec still permits an existing ACL line.
 #[must_use]
 pub fn is_let_in(cluster: &KeyValueCluster, line: &str) -> bool {
-    key_prefix(cluster, namespace_of(line)).is_some_and(|prefix| {
-        let is_kept = prefix.is_empty() || line.contains(KEPT_TO_A_PART);
-        is_kept && rules_of(line).all(|rule| keeps_to(prefix, rule) == Some(true))
+    limits(cluster, namespace_of(line)).is_some_and(|limits| {
+        let names_databases = rules_of(line).any(|rule| databases_of(rule).is_some());
+        restrictions(&limits).is_none_or(|appended| line.contains(appended))
+            && (names_databases || limits.databases.is_empty())
+            && rules_of(line).all(|rule| check(&limits, rule).is_ok())
     })
 }
 

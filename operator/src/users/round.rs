@@ -1,12 +1,12 @@
 //! One reconciliation of a cluster's users.
 
-use super::line::{is_let_in, is_same, line, namespace_of, rules, rules_of, with_rules};
+use super::line::{first_database, is_let_in, is_same, line, namespace_of, rules, rules_of, with_rules};
 use super::quota::{UserFile, size};
 use super::{InForce, NotReady};
 use crate::api_server::explain;
 use crate::apply::{new_password, store};
 use crate::build;
-use crate::crd::{KeyValueCluster, KeyValueUser, KeyValueUserStatus};
+use crate::crd::{KeyValueCluster, KeyValueUser, KeyValueUserStatus, PasswordSource};
 use crate::ownership::{self, FIELD_MANAGER};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::{Pod, Secret};
@@ -108,7 +108,7 @@ impl Round<'_> {
             let (line, why) = match line {
                 Ok(line) => (Some(line), None),
                 // The failure to access the Secret may be transient, so keep the existing password valid.
-                Err(why @ NotReady::Failed { .. }) => {
+                Err(why @ (NotReady::Failed { .. } | NotReady::NoPassword { .. })) => {
                     let rules = rules(self.cluster, &user).ok();
                     (before.zip(rules).map(|(before, rules)| with_rules(before, &rules)), Some(why))
                 }
@@ -161,11 +161,10 @@ impl Round<'_> {
                 NotReady::Foreign { secret, whose: foreign.whose }
             });
         }
-        let is_ours =
-            |password: &String| !password.is_empty() && password.bytes().all(|byte| byte.is_ascii_alphanumeric());
-        let password = found.as_ref().map(|found| text(found, "password")).filter(is_ours);
-        let password = password.unwrap_or_else(new_password);
-        let mut wanted = build::key_value_user_secret(self.cluster, user, &password, authorities);
+        let previous = found.as_ref().map(|found| text(found, "password"));
+        let password = self.password(user, previous.clone()).await?;
+        let mut wanted =
+            build::key_value_user_secret(self.cluster, user, &password, authorities, first_database(&rules));
         if let Some(found) = &found {
             // Preserve labels and annotations that others have added.
             wanted = Secret { data: wanted.data, ..found.clone() };
@@ -173,13 +172,32 @@ impl Round<'_> {
                 wanted.owner_references_mut().extend(user.controller_owner_ref(&()));
             }
         }
+        if previous.is_some_and(|previous| previous != password) {
+            wanted.annotations_mut().insert(build::PASSWORD_SINCE.to_owned(), self.now.to_string());
+        }
+        build::apply_template(&mut wanted, user.spec.secret_template.as_ref());
         if found.as_ref() != Some(&wanted) {
             store(&api, &wanted).await.map_err(failed)?;
         }
-        let set_at = found.and_then(|found| found.creation_timestamp()).map_or(self.now, |time| time.0);
+        let changed_at = wanted.annotations().get(build::PASSWORD_SINCE).and_then(|at| at.parse().ok());
+        let set_at = changed_at.or(wanted.creation_timestamp().map(|time| time.0)).unwrap_or(self.now);
         // For a new user, `before` belongs to a deleted user with the same name, whose password must not stay valid.
         let is_known = user.status.as_ref().is_some_and(|status| status.secret_name.is_some());
         Ok(line(user, &rules, &password, set_at, before.filter(|_| is_known).map(String::as_str), self.now))
+    }
+
+    /// The password from the user's own Secret, else the previous one if the operator may have generated it, else a new one.
+    async fn password(&self, user: &KeyValueUser, previous: Option<String>) -> Result<String, NotReady> {
+        let Some(PasswordSource { secret_name: secret, key }) = user.spec.password_from.clone() else {
+            let is_ours = |password: &String| {
+                !password.is_empty() && password.bytes().all(|byte| byte.is_ascii_alphanumeric())
+            };
+            return Ok(previous.filter(is_ours).unwrap_or_else(new_password));
+        };
+        let found = self.secrets(user).get_opt(&secret).await;
+        let found = found.map_err(|error| NotReady::Failed { secret: secret.clone(), why: explain(&error) })?;
+        let password = found.and_then(|found| String::from_utf8(found.data?.remove(&key)?.0).ok());
+        password.filter(|password| !password.is_empty()).ok_or(NotReady::NoPassword { secret, key })
     }
 
     /// Annotates the pods, so that they receive the new file within seconds. The kubelet refreshes a pod's Secret volumes when

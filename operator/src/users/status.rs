@@ -27,7 +27,7 @@ pub enum NotReady {
     },
     /// A rule is not about keys, channels or commands. For example, it sets a password.
     #[error(
-        "spec.rules must hold nothing but rules about keys, channels and commands; remove others, for the operator sets the password"
+        "spec.rules must hold nothing but rules about keys, channels, databases from 0 to 15, and commands; remove others, for the operator sets the password"
     )]
     NoRule,
     /// A rule grants access outside the namespace's key prefix.
@@ -39,6 +39,26 @@ pub enum NotReady {
         rule: String,
         /// The prefix that the cluster requires.
         prefix: String,
+    },
+    /// The cluster lets users of this namespace use other databases.
+    #[error(
+        "users of this namespace are limited to {allowed}, and spec.rules has {rule}; correct it, or have spec.auth.namespaces of the cluster changed"
+    )]
+    Databases {
+        /// Of `spec.rules`.
+        rule: String,
+        /// Of the cluster, as a rule.
+        allowed: String,
+    },
+    /// `spec.passwordFrom` leads to no password.
+    #[error(
+        "Secret {secret} does not exist, or has no text under the key {key}; correct it or spec.passwordFrom. Until then, the previous password stays in force, if any"
+    )]
+    NoPassword {
+        /// Its name.
+        secret: String,
+        /// The key.
+        key: String,
     },
     /// Nodes do not recognize one of the rules, or already have another user with this name.
     #[error("nodes refuse the user: {0}; until that is corrected, it has fewer rights, or none")]
@@ -96,7 +116,8 @@ impl NotReady {
         match self {
             Self::NoCluster(_) => "NoCluster",
             Self::NotAllowed { .. } => "NotAllowed",
-            Self::NoRule | Self::Prefix { .. } => "RulesRefused",
+            Self::NoRule | Self::Prefix { .. } | Self::Databases { .. } => "RulesRefused",
+            Self::NoPassword { .. } => "NoPassword",
             Self::ByNodes(_) => "RefusedByNodes",
             Self::Foreign { .. } => "ObjectNotOwned",
             Self::Failed { .. } => "ActionFailed",
@@ -145,7 +166,8 @@ pub fn status(user: &KeyValueUser, why: Option<&NotReady>, now: Timestamp) -> Ke
         .map(|condition| condition.last_transition_time.clone());
     let has_secret = matches!(why, None | Some(NotReady::Pending | NotReady::ByNodes(_) | NotReady::TooMany));
     let had_secret = user.status.as_ref().is_some_and(|status| status.secret_name.is_some());
-    let has_secret = has_secret || (had_secret && why == Some(&NotReady::Paused));
+    let has_secret =
+        has_secret || (had_secret && matches!(why, Some(NotReady::Paused | NotReady::NoPassword { .. })));
     KeyValueUserStatus {
         conditions: vec![Condition {
             type_: "Ready".to_owned(),

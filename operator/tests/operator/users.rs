@@ -158,6 +158,97 @@ async fn users_of_a_paused_cluster_are_left_as_they_are() {
 }
 
 #[tokio::test]
+async fn a_namespace_is_limited_to_its_databases() {
+    let mut stage = Stage::new();
+    stage.cluster["spec"]["auth"]["namespaces"] = json!([{"name": "team-a", "databases": [3, 4]}]);
+    for (name, rules) in
+        [("all", "~* +@all"), ("one", "~* +@all db=4"), ("more", "~* db=4,5"), ("any", "db=3 alldbs")]
+    {
+        stage.add("team-a", name, rules);
+    }
+    assert_eq!(stage.look().await, ["Pending", "Pending", "RulesRefused", "RulesRefused"]);
+    let file = stage.nodes_read();
+    let lines: Vec<&str> = file.lines().collect();
+    assert!(
+        lines[0].starts_with("user team-a.all on ~* +@all db=3,4 -@admin -flushall -function -script|flush #"),
+        "{file}"
+    );
+    assert!(lines[1].starts_with("user team-a.one on ~* +@all db=4 -@admin "), "{file}");
+    assert!(stage.read("/api/v1/namespaces/team-a/secrets/one-kvuser", "REDIS_URL").ends_with(":6379/4"));
+
+    stage.cluster["spec"]["auth"]["namespaces"][0]["databases"] = json!([4]);
+    let cluster: KeyValueCluster = serde_json::from_value(stage.cluster.clone()).unwrap();
+    assert!(!is_let_in(&cluster, lines[0]) && is_let_in(&cluster, lines[1]));
+    assert!(!is_let_in(&cluster, &lines[1].replace(" db=4", "")), "it has all databases");
+}
+
+#[tokio::test]
+async fn a_password_comes_from_the_users_own_secret() {
+    let (mut stage, own) = (Stage::new(), "/api/v1/namespaces/stores/secrets/own");
+    stage.add("stores", "app", "~* +@all");
+    stage.users[0]["spec"]["passwordFrom"] = json!({"secretName": "own"});
+    assert_eq!(stage.look().await, ["NoPassword"]);
+    let set = |stage: &Stage, password: &str| {
+        stage
+            .server
+            .insert(own, json!({"metadata": {"name": "own"}, "data": {"password": ByteString(password.into())}}));
+    };
+    set(&stage, "p@ss word");
+    stage.look().await;
+    assert!(stage.nodes_read().ends_with(&format!(" #{}\n", sha256("p@ss word"))));
+    let url = stage.read("/api/v1/namespaces/stores/secrets/app-kvuser", "REDIS_URL");
+    assert_eq!(url, "redis://stores.app:p%40ss%20word@demo.stores.svc:6379");
+
+    set(&stage, "next");
+    stage.look().await;
+    let file = stage.nodes_read();
+    assert!(
+        file.ends_with(&format!(" #{} #{}\n", sha256("next"), sha256("p@ss word"))),
+        "both work for a while: {file}"
+    );
+    stage.server.remove(own);
+    assert_eq!(stage.look().await, ["NoPassword"]);
+    assert_eq!((stage.nodes_read(), stage.password("stores", "app")), (file, "next".to_owned()));
+}
+
+#[tokio::test]
+async fn a_template_adds_to_the_secret_and_takes_back_only_its_own() {
+    let (mut stage, secret) = (Stage::new(), "/api/v1/namespaces/stores/secrets/app-kvuser");
+    stage.add("stores", "app", "~* +@all");
+    stage.users[0]["spec"]["secretTemplate"] = json!({
+        "data": {"redis-password": "$(password)", "connection": "redis://$(user):$(urlPassword)@$(host):$(port)/1 $(other)", "user": "x"},
+        "labels": {"team": "shop"}, "annotations": {"reload": "true"},
+    });
+    stage.look().await;
+    let password = stage.password("stores", "app");
+    assert_eq!(stage.read(secret, "redis-password"), password);
+    assert_eq!(
+        stage.read(secret, "connection"),
+        format!("redis://stores.app:{password}@demo.stores.svc:6379/1 $(other)")
+    );
+    let mut found = stage.server.get(secret);
+    assert_eq!(
+        [&found["metadata"]["labels"]["team"], &found["metadata"]["annotations"]["reload"]],
+        ["shop", "true"]
+    );
+    let writes = stage.server.writes().len();
+    stage.look().await;
+    assert_eq!(stage.server.writes().len(), writes, "nothing has changed");
+
+    found["metadata"]["labels"]["of-another-tool"] = json!("stays");
+    stage.server.insert(secret, found);
+    stage.users[0]["spec"]["secretTemplate"] = json!(null);
+    stage.look().await;
+    let found = stage.server.get(secret);
+    assert_eq!(
+        found["metadata"]["labels"],
+        json!({"app.kubernetes.io/managed-by": "annulus-operator", "of-another-tool": "stays"})
+    );
+    assert!(found["metadata"]["annotations"].is_null() && found["data"]["connection"].is_null(), "{found}");
+    assert_eq!(stage.password("stores", "app"), password);
+}
+
+#[tokio::test]
 async fn users_are_updated_and_deleted_independently() {
     let mut stage = Stage::new();
     stage.add("stores", "one", "~one:* +@all");

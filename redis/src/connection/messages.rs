@@ -4,6 +4,7 @@ use super::Connection;
 use super::client_timeout::Stall;
 use crate::catalogue::table::{Access, Spec};
 use crate::clients::ClientIo;
+use crate::database::Database;
 use crate::protocol::reply::{Protocol, Reply};
 use crate::state::command::Command;
 use crate::state::monitors::is_monitored;
@@ -58,8 +59,13 @@ impl<IO: ClientIo> Connection<'_, IO> {
                 continue;
             }
             let key = notified_key(&delivery.message);
-            let may_know = |key: &Bytes| self.session.user.as_ref().is_some_and(|user| user.may_read(key));
-            if key.as_ref().is_none_or(may_know) {
+            let may_know = |(database, key): (Database, Bytes)| {
+                self.session
+                    .user
+                    .as_ref()
+                    .is_some_and(|user| user.may_access_database(database) && user.may_read(&key))
+            };
+            if key.is_none_or(may_know) {
                 delivered(delivery, self.session.protocol).encode(self.session.protocol, &mut self.replies.output);
             }
         }

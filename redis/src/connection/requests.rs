@@ -138,7 +138,8 @@ impl<IO: ClientIo> Connection<'_, IO> {
         }
         if !spec.needs_no_user() {
             let user = self.session.user.as_ref();
-            user.ok_or(CommandError::Fixed("NOAUTH Authentication required."))?.permits(spec, arguments)?;
+            let user = user.ok_or(CommandError::Fixed("NOAUTH Authentication required."))?;
+            user.permits(self.session.transaction.selected().unwrap_or(self.session.database), spec, arguments)?;
         }
         if may_write(spec, arguments) && self.server.store.policy().read_only {
             return Err(CommandError::Fixed(READ_ONLY));

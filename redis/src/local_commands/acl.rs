@@ -4,6 +4,7 @@ use super::command;
 use crate::catalogue::categories::CATEGORIES;
 use crate::catalogue::help;
 use crate::catalogue::table::Spec;
+use crate::database::Database;
 use crate::protocol::error::{CommandError, shown};
 use crate::protocol::parse::integer;
 use crate::protocol::reply::Reply;
@@ -29,7 +30,9 @@ pub(crate) fn answer(server: &Server, session: &Session, arguments: &[Bytes]) ->
                 .and_then(|name| users.get(name))
                 .map_or(Reply::Null, |user| user.described())
         }
-        (b"dryrun", [name, command @ ..]) if !command.is_empty() => dry_run(server, name, command)?,
+        (b"dryrun", [name, command @ ..]) if !command.is_empty() => {
+            dry_run(server, session.database, name, command)?
+        }
         (b"genpass", []) => password(256),
         (b"genpass", [bits]) => {
             let bits = Some(integer(bits).ok_or(CommandError::NotInteger)?)
@@ -57,7 +60,7 @@ pub(crate) fn answer(server: &Server, session: &Session, arguments: &[Bytes]) ->
 }
 
 /// `ACL DRYRUN`: reports whether a user may execute a command.
-fn dry_run(server: &Server, name: &Bytes, command: &[Bytes]) -> Result<Reply, CommandError> {
+fn dry_run(server: &Server, database: Database, name: &Bytes, command: &[Bytes]) -> Result<Reply, CommandError> {
     let users = server.acl.users();
     let user = std::str::from_utf8(name).ok().and_then(|name| users.get(name));
     let unknown = || CommandError::Text(format!("ERR User '{}' not found", shown(Some(name))));
@@ -68,7 +71,7 @@ fn dry_run(server: &Server, name: &Bytes, command: &[Bytes]) -> Result<Reply, Co
     if !spec.accepts(command.len()) {
         return Err(CommandError::Arity(spec.name.to_owned()));
     }
-    Ok(match user.permits(spec, command) {
+    Ok(match user.permits(database, spec, command) {
         _ if spec.needs_no_user() => Reply::OK,
         Ok(()) => Reply::OK,
         Err(error) => Reply::Text(error.to_string().trim_start_matches("NOPERM ").to_owned()),

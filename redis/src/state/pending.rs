@@ -2,6 +2,7 @@
 
 use super::command::{Command, Transaction, WatchedKeys};
 use crate::catalogue::table::Id;
+use crate::commands::store::parse_database;
 use crate::database::Database;
 use crate::protocol::error::CommandError;
 use crate::protocol::reply::Reply;
@@ -12,6 +13,8 @@ use bytes::Bytes;
 pub(crate) struct Pending {
     /// The commands queued since MULTI, or `None` if there was no MULTI.
     queued: Option<Vec<Command>>,
+    /// The database of the last queued SELECT.
+    selected: Option<Database>,
     /// Whether a queued command was rejected, so that EXEC will abort.
     refused: bool,
     /// Size of the queued requests and of the WATCH requests, in bytes.
@@ -42,6 +45,11 @@ impl Pending {
         self.queued.as_ref().map(Vec::len)
     }
 
+    /// The database in which the next queued command will run, if the transaction has selected one.
+    pub(crate) fn selected(&self) -> Option<Database> {
+        self.selected
+    }
+
     /// Returns the number of watched keys.
     pub(crate) fn watched(&self) -> usize {
         self.watched.lock().len()
@@ -51,6 +59,9 @@ impl Pending {
     pub(crate) fn push(&mut self, mut command: Command, bytes_max: usize) -> Result<Reply, CommandError> {
         if !self.refused {
             self.hold(command.bytes, bytes_max)?;
+            if command.spec.id == Id::Select {
+                self.selected = parse_database(&command.arguments[1]).ok().or(self.selected);
+            }
             // A slice would retain the whole read buffer.
             command.arguments.iter_mut().for_each(|argument| *argument = Bytes::copy_from_slice(argument));
             self.queued.get_or_insert_default().push(command);

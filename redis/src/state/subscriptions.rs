@@ -7,7 +7,9 @@ use super::server::Server;
 use super::tracking::Forgotten;
 use crate::broker::{Broker, Delivery, FORGET, Message, Subscription};
 use crate::catalogue::table::Id;
+use crate::database::Database;
 use crate::protocol::error::CommandError;
+use crate::protocol::parse::integer;
 use crate::protocol::reply::{Protocol, Reply};
 use bytes::Bytes;
 use std::collections::BTreeSet;
@@ -148,14 +150,14 @@ pub(crate) fn change(
     Ok(Reply::Several(replies))
 }
 
-/// Returns the key that a keyspace notification refers to, or `None` for any other message.
-pub(crate) fn notified_key(message: &Message) -> Option<Bytes> {
+/// Returns the database and key that a keyspace notification refers to, or `None` for any other message.
+pub(crate) fn notified_key(message: &Message) -> Option<(Database, Bytes)> {
     let Message { channel, payload, .. } = message;
-    if channel.starts_with(b"__keyevent@") {
-        return Some(payload.clone());
-    }
-    let behind = channel.strip_prefix(b"__keyspace@")?.windows(3).position(|bytes| bytes == b"__:")?;
-    Some(channel.slice(b"__keyspace@".len() + behind + 3..))
+    let is_event = channel.starts_with(b"__keyevent@");
+    let rest = channel.strip_prefix(if is_event { b"__keyevent@" } else { b"__keyspace@" })?;
+    let end = rest.windows(3).position(|bytes| bytes == b"__:")?;
+    let database = integer(&rest[..end]).and_then(Database::numbered).unwrap_or_default();
+    Some((database, if is_event { payload.clone() } else { channel.slice_ref(&rest[end + 3..]) }))
 }
 
 /// Converts a delivery to the push message that its subscriber receives.

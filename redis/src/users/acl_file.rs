@@ -106,6 +106,7 @@ pub(crate) fn parse(text: &str) -> Result<Users, AclError> {
 /// quoted.
 pub(super) fn without_password(rule: &str) -> String {
     match rule.chars().next() {
+        _ if rule.starts_with("db=") => rule.to_owned(),
         Some('+' | '-' | '~' | '%' | '&' | '(') => rule.to_owned(),
         Some(kind @ ('>' | '<' | '#' | '!')) => format!("{kind}…"),
         _ => String::from("…"),

@@ -4,9 +4,11 @@ use crate::catalogue::categories::{CATEGORIES, categories};
 use crate::catalogue::keys::Flags;
 use crate::catalogue::sort_options::reads_other_keys;
 use crate::catalogue::subcommands;
-use crate::catalogue::table::{COMMANDS, Id, Spec};
+use crate::catalogue::table::{Access, COMMANDS, Id, Spec};
+use crate::database::Database;
 use crate::glob;
 use crate::protocol::error::CommandError;
+use crate::protocol::parse::integer;
 use crate::protocol::reply::Reply;
 use crate::protocol::unsupported;
 use bytes::Bytes;
@@ -34,7 +36,11 @@ pub struct User {
     keys: Vec<KeyPattern>,
     /// Patterns of the channels that it may publish and subscribe to.
     channels: Vec<Bytes>,
+    /// The databases that it may use, a bit for each.
+    databases: u16,
 }
+
+const ALL_DATABASES: u16 = u16::MAX >> (u16::BITS - Database::COUNT as u32);
 
 /// The pattern that matches all keys or channels.
 const ANY: Bytes = Bytes::from_static(b"*");
@@ -113,6 +119,7 @@ impl User {
             commands: COMMANDS.iter().map(nothing).collect(),
             keys: Vec::new(),
             channels: Vec::new(),
+            databases: ALL_DATABASES,
         }
     }
 
@@ -143,13 +150,19 @@ impl User {
 
     /// Whether both users have exactly the same permissions.
     pub(crate) fn may_the_same(&self, other: &Self) -> bool {
-        self.commands == other.commands && self.keys == other.keys && self.channels == other.channels
+        self.commands == other.commands
+            && self.keys == other.keys
+            && self.channels == other.channels
+            && self.databases == other.databases
     }
 
     /// Whether the user has all permissions.
     pub(crate) fn may_everything(&self) -> bool {
         let all = |permission: &Permission| permission.command && permission.subcommands.iter().all(|may| *may);
-        self.keys.contains(&KeyPattern::any()) && self.channels.contains(&ANY) && self.commands.iter().all(all)
+        self.keys.contains(&KeyPattern::any())
+            && self.channels.contains(&ANY)
+            && self.databases == ALL_DATABASES
+            && self.commands.iter().all(all)
     }
 
     /// Applies an ACL rule. Returns `None` if the rule is unknown.
@@ -165,6 +178,9 @@ impl User {
             "nocommands" => self.allow_all(false),
             "allchannels" => self.channels = vec![ANY],
             "resetchannels" => self.channels.clear(),
+            "alldbs" => self.databases = ALL_DATABASES,
+            "resetdbs" => self.databases = 0,
+            rule if let Some(numbers) = rule.strip_prefix("db=") => self.databases = parse_databases(numbers)?,
             "sanitize-payload" | "skip-sanitize-payload" | "clearselectors" => {}
             "reset" => *self = Self::without_rights(self.name.clone()),
             _ => return self.apply_with_argument(rule),
@@ -250,24 +266,67 @@ impl User {
         self.keys.iter().any(|of| of.read && glob::matches(&of.pattern, key))
     }
 
-    /// Whether it may see the commands of all clients: it needs MONITOR, and read access to all keys and channels.
-    pub(crate) fn may_monitor(&self) -> bool {
-        let reads_all = self.keys.iter().any(|keys| keys.read && keys.pattern == ANY);
-        self.commands[Id::Monitor as usize].command && reads_all && self.channels.contains(&ANY)
+    /// Whether it may use a database.
+    pub(crate) fn may_access_database(&self, database: Database) -> bool {
+        self.databases.checked_shr(database.number().into()).is_some_and(|bits| bits & 1 == 1)
     }
 
-    /// Checks that the user may execute a command. For front ends other than RESP.
+    /// Whether it may use the databases that a command touches when `selected` is the connection's.
+    fn may_access_databases(&self, selected: Database, spec: &Spec, arguments: &[Bytes]) -> bool {
+        if self.databases == ALL_DATABASES {
+            return true;
+        }
+        let is = |word: &Bytes, name: &str| word.eq_ignore_ascii_case(name.as_bytes());
+        // The command itself refuses a number that is no database.
+        let may_name = |number: &Bytes| {
+            integer(number).and_then(Database::numbered).is_none_or(|named| self.may_access_database(named))
+        };
+        let rest = |from: usize| arguments.get(from..).unwrap_or_default();
+        let uses_selected = match spec.id {
+            Id::Flushall => return false,
+            Id::Select => return rest(1).iter().all(may_name),
+            // Such a client is sent the names of keys that change in any database.
+            Id::Client => {
+                return !(rest(1).first().is_some_and(|word| is(word, "tracking"))
+                    && rest(2).iter().any(|word| is(word, "bcast")));
+            }
+            Id::Move if !rest(2).iter().all(may_name) => return false,
+            Id::Copy if rest(3).windows(2).any(|pair| is(&pair[0], "db") && !may_name(&pair[1])) => return false,
+            Id::Cluster => {
+                rest(1).first().is_some_and(|word| is(word, "countkeysinslot") || is(word, "getkeysinslot"))
+            }
+            Id::Annulus => spec.keys_of(arguments).next().is_some(),
+            _ => spec.access == Access::All || !spec.keys.is_empty(),
+        };
+        !uses_selected || self.may_access_database(selected)
+    }
+
+    /// Whether it may see the commands of all clients: it needs MONITOR, and read access to all databases, keys and channels.
+    pub(crate) fn may_monitor(&self) -> bool {
+        let reads_all = self.keys.iter().any(|keys| keys.read && keys.pattern == ANY);
+        self.commands[Id::Monitor as usize].command
+            && reads_all
+            && self.channels.contains(&ANY)
+            && self.databases == ALL_DATABASES
+    }
+
+    /// Checks that the user may execute a command. For front ends other than RESP, which use database 0.
     ///
     /// # Errors
     /// Fails with the error text if the command is unknown or not permitted.
     pub fn may(&self, command: &[Bytes]) -> Result<(), String> {
         let found = command.first().and_then(|name| Spec::find(name));
         let spec = found.ok_or_else(|| CommandError::not_served(command).to_string())?;
-        self.permits(spec, command).map_err(|error| error.to_string())
+        self.permits(Database::default(), spec, command).map_err(|error| error.to_string())
     }
 
-    /// Checks that the user may execute a command on the keys and channels in its arguments.
-    pub(crate) fn permits(&self, spec: &Spec, arguments: &[Bytes]) -> Result<(), CommandError> {
+    /// Checks that the user may execute a command on the keys and channels in its arguments, in database `selected`.
+    pub(crate) fn permits(
+        &self,
+        selected: Database,
+        spec: &Spec,
+        arguments: &[Bytes],
+    ) -> Result<(), CommandError> {
         let permission = &self.commands[spec.index()];
         let word = arguments.get(1).filter(|_| !permission.subcommands.is_empty());
         let subcommand = word.and_then(|word| subcommands::find(spec.name, word));
@@ -278,6 +337,9 @@ impl User {
                 "NOPERM User {} has no permissions to run the '{command}' command",
                 self.name
             )));
+        }
+        if !self.may_access_databases(selected, spec, arguments) {
+            return Err(CommandError::Fixed("NOPERM No permissions to access database"));
         }
         if !channels_of(spec, arguments).iter().all(|channel| self.may_use(spec, channel)) {
             return Err(CommandError::Fixed("NOPERM No permissions to access a channel"));
@@ -320,14 +382,28 @@ impl User {
         let passwords = self.passwords.iter().map(|password| Reply::Text(digits(password)));
         let keys: Vec<String> = self.keys.iter().map(KeyPattern::rule).collect();
         let channels: Vec<String> = self.channel_rules().collect();
-        Reply::Map(vec![
+        let databases = self.database_rule().map(|rule| (Reply::Word("databases"), Reply::Text(rule)));
+        let mut fields = vec![
             (Reply::Word("flags"), Reply::Set(flags.into_iter().map(Reply::Word).collect())),
             (Reply::Word("passwords"), Reply::Array(passwords.collect())),
             (Reply::Word("commands"), Reply::Text(self.command_rules())),
             (Reply::Word("keys"), Reply::Text(keys.join(" "))),
             (Reply::Word("channels"), Reply::Text(channels.join(" "))),
             (Reply::Word("selectors"), Reply::Array(Vec::new())),
-        ])
+        ];
+        fields.extend(databases);
+        Reply::Map(fields)
+    }
+
+    /// `None` for all databases: Redis and nodes of earlier releases know no such rule.
+    fn database_rule(&self) -> Option<String> {
+        let allowed = Database::all().filter(|database| self.may_access_database(*database));
+        let numbers: Vec<String> = allowed.map(|database| database.number().to_string()).collect();
+        match self.databases {
+            ALL_DATABASES => None,
+            0 => Some(String::from("resetdbs")),
+            _ => Some(format!("db={}", numbers.join(","))),
+        }
     }
 
     fn channel_rules(&self) -> impl Iterator<Item = String> {
@@ -360,6 +436,7 @@ impl User {
         words.extend(self.passwords.iter().map(|password| format!("#{}", digits(password))));
         words.extend(self.keys.iter().map(KeyPattern::rule));
         words.extend(self.channel_rules());
+        words.extend(self.database_rule());
         words.push(self.command_rules());
         words.join(" ")
     }
@@ -373,6 +450,12 @@ fn channels_of<'a>(spec: &Spec, arguments: &'a [Bytes]) -> &'a [Bytes] {
         _ => None,
     };
     channels.unwrap_or_default()
+}
+
+/// The bits of a list such as `1,2`. `None`: an item is not the number of a database.
+fn parse_databases(numbers: &str) -> Option<u16> {
+    let bit = |number: &str| Some(1u16 << Database::numbered(integer(number.as_bytes())?)?.number());
+    numbers.split(',').try_fold(0u16, |bits, number| Some(bits | bit(number)?))
 }
 
 /// Formats a hash in hexadecimal.

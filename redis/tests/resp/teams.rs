@@ -105,3 +105,67 @@ async fn invalidations_are_not_redirected_to_a_user_that_may_not_read_the_key() 
         exchange(&mut ads, b"PING\r\n", "+PONG\r\n").await;
     }
 }
+
+const BY_DATABASE: &str = "user admin on >secret ~* &* +@all\nuser app on >secret ~* &* +@all db=5 db=1,2\n";
+
+/// The rules follow Valkey 9.1, except that `BCAST` is restricted too.
+#[tokio::test]
+async fn a_user_is_limited_to_its_databases() {
+    let (_directory, limits) = acl_file(BY_DATABASE);
+    let (served, _) = connect(limits).await;
+    let (mut admin, mut app) = (login(&served, "admin").await, login(&served, "app").await);
+    query::<()>(&mut admin, &["SET", "k", "of database 0"]).await.unwrap();
+    for (line, is_allowed) in [
+        ("PING", true),
+        ("PUBLISH news x", true),
+        ("GET k", false),
+        ("KEYS *", false),
+        ("DBSIZE", false),
+        ("FLUSHDB", false),
+        ("WATCH k", false),
+        ("ANNULUS GET k", false),
+        ("CLUSTER GETKEYSINSLOT 1 1", false),
+        ("EVAL return 0", false),
+        ("SELECT 5", false),
+        ("SELECT 1", true),
+        ("SET k 1", true),
+        ("COPY k j DB 0", false),
+        ("COPY k j DB 2", true),
+        ("MOVE k 0", false),
+        ("MOVE k 2", true),
+        ("EVAL redis.call('select',0) 0", false),
+        ("EVAL redis.call('select',2)redis.call('get','k') 0", true),
+        ("EVAL redis.call('get','x')redis.call('select',0) 2 a b", false),
+        ("EVAL redis.call('copy','a','b','db',0) 2 a b", false),
+        ("CLIENT TRACKING ON BCAST", false),
+        ("MONITOR", false),
+        ("FLUSHALL", false),
+        ("FLUSHDB", true),
+    ] {
+        let reply = query::<Value>(&mut app, &line.split(' ').collect::<Vec<_>>()).await;
+        let is_refused = reply.as_ref().is_err_and(|error| error.to_string().contains("database"));
+        assert!(if is_allowed { reply.is_ok() } else { is_refused }, "{line}: {reply:?}");
+    }
+    assert_eq!(query(&mut admin, &["DBSIZE"]).await, Ok(1));
+    assert!(names(&mut admin, &["ACL", "LIST"]).await[1].contains(" db=1,2 "));
+
+    let mut raw = TcpStream::connect(served.address).await.unwrap();
+    let request = b"AUTH app secret\r\nMULTI\r\nSELECT 2\r\nGET k\r\nEXEC\r\n";
+    exchange(&mut raw, request, "+OK\r\n+OK\r\n+QUEUED\r\n+QUEUED\r\n*2\r\n+OK\r\n$1\r\n1\r\n").await;
+    let request = b"RESET\r\nAUTH app secret\r\nMULTI\r\nSELECT 99\r\nGET k\r\n";
+    exchange(&mut raw, request, "+RESET\r\n+OK\r\n+OK\r\n+QUEUED\r\n-NOPERM").await;
+}
+
+#[tokio::test]
+async fn keyspace_notifications_are_limited_to_the_databases_of_the_user() {
+    let (_directory, limits) = acl_file(BY_DATABASE);
+    let (served, mut app) = connect(limits).await;
+    let subscribed = "+OK\r\n*3\r\n$10\r\npsubscribe\r\n$11\r\n__keyevent*\r\n:1\r\n";
+    exchange(&mut app, b"AUTH app secret\r\nPSUBSCRIBE __keyevent*\r\n", subscribed).await;
+    let mut admin = login(&served, "admin").await;
+    for line in ["SET hidden 1", "DEL hidden", "SELECT 1", "SET own 1", "DEL own"] {
+        query::<Value>(&mut admin, &line.split(' ').collect::<Vec<_>>()).await.unwrap();
+    }
+    let event = "*4\r\n$8\r\npmessage\r\n$11\r\n__keyevent*\r\n$18\r\n__keyevent@1__:del\r\n$3\r\nown\r\n";
+    exchange(&mut app, b"", event).await;
+}

@@ -453,8 +453,9 @@ fn permits(lua: &Lua, (count, arguments): (usize, Table)) -> mlua::Result<(bool,
     let Some(spec) = Spec::find(&arguments[0]).filter(|spec| is_known(spec)) else {
         return Ok((false, Some(String::from("ERR Invalid command passed to redis.acl_check_cmd()"))));
     };
-    let user = lua.app_data_ref::<Running>().and_then(|running| running.user.clone());
-    Ok((user.is_none_or(|user| user.permits(spec, &arguments).is_ok()), None))
+    let caller =
+        lua.app_data_ref::<Running>().and_then(|running| Some((running.user.clone()?, running.scope.database)));
+    Ok((caller.is_none_or(|(user, database)| user.permits(database, spec, &arguments).is_ok()), None))
 }
 
 fn carry_out(running: &mut Running, arguments: &[Bytes]) -> Result<Reply, CommandError> {
@@ -464,7 +465,7 @@ fn carry_out(running: &mut Running, arguments: &[Bytes]) -> Result<Reply, Comman
         return Err(CommandError::Fixed("ERR Wrong number of args calling Redis command from script"));
     }
     if let Some(user) = &running.user {
-        user.permits(spec, arguments)?;
+        user.permits(running.scope.database, spec, arguments)?;
     }
     if running.read_only && spec.access == Access::Write {
         return Err(CommandError::Fixed("ERR Write commands are not allowed from read-only scripts."));

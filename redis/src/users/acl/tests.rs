@@ -7,7 +7,7 @@ use tracing::span::{Attributes, Id, Record};
 
 fn permits(user: &User, line: &str) -> bool {
     let arguments: Vec<Bytes> = line.split(' ').map(|word| Bytes::from(word.to_owned())).collect();
-    user.permits(Spec::find(&arguments[0]).unwrap(), &arguments).is_ok()
+    user.permits(crate::database::Database::default(), Spec::find(&arguments[0]).unwrap(), &arguments).is_ok()
 }
 
 #[test]

@@ -1,0 +1,66 @@
+//! Adds the keys, labels and annotations of a `secretTemplate` to a Secret, and removes those that it no longer has.
+
+use super::user_secret::url_escaped;
+use crate::crd::SecretTemplate;
+use k8s_openapi::ByteString;
+use k8s_openapi::api::core::v1::Secret;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// The annotation that lists what a template has added.
+const TEMPLATED: &str = "annulus.dev/templated";
+/// The keys that `$(KEY)` may name.
+const VARIABLES: [&str; 5] = ["host", "port", "user", "password", "REDIS_URL"];
+
+/// The names that a template has added.
+#[derive(Serialize, Deserialize, Default, PartialEq)]
+struct Added {
+    data: Vec<String>,
+    labels: Vec<String>,
+    annotations: Vec<String>,
+}
+
+/// Applies a template to a Secret that has the operator's own keys. Those, and the operator's labels and annotations, are never replaced.
+pub fn apply_template(secret: &mut Secret, template: Option<&SecretTemplate>) {
+    let SecretTemplate { mut data, mut labels, mut annotations } = template.cloned().unwrap_or_default();
+    data.retain(|key, _| !VARIABLES.contains(&key.as_str()) && !matches!(key.as_str(), "acl" | "ca.crt"));
+    for added in [&mut labels, &mut annotations] {
+        added.retain(|name, _| !name.starts_with("annulus.dev/") && name != "app.kubernetes.io/managed-by");
+    }
+    let before = secret.metadata.annotations.as_mut().and_then(|annotations| annotations.remove(TEMPLATED));
+    let before: Added = before.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default();
+    let names = |map: &BTreeMap<String, String>| map.keys().cloned().collect();
+    let added = Added { data: names(&data), labels: names(&labels), annotations: names(&annotations) };
+    if added != Added::default() {
+        annotations.insert(TEMPLATED.to_owned(), serde_json::to_string(&added).unwrap_or_default());
+    }
+    let data = data.into_iter().map(|(key, text)| (key, ByteString(expand(&text, secret).into_bytes()))).collect();
+    replace(&mut secret.data, &before.data, data);
+    replace(&mut secret.metadata.labels, &before.labels, labels);
+    replace(&mut secret.metadata.annotations, &before.annotations, annotations);
+}
+
+/// An empty map is absent, as the API server returns it.
+fn replace<T>(map: &mut Option<BTreeMap<String, T>>, removed: &[String], added: BTreeMap<String, T>) {
+    let mut entries = map.take().unwrap_or_default();
+    entries.retain(|name, _| !removed.contains(name));
+    entries.extend(added);
+    *map = (!entries.is_empty()).then_some(entries);
+}
+
+/// Replaces variables in one pass, so that a password which looks like one stays as it is.
+fn expand(template: &str, secret: &Secret) -> String {
+    let read = |key: &str| Some(String::from_utf8_lossy(&secret.data.as_ref()?.get(key)?.0).into_owned());
+    let value = |name: &str| match name {
+        "urlPassword" => read("password").map(|password| url_escaped(&password)),
+        _ => read(name).filter(|_| VARIABLES.contains(&name)),
+    };
+    let mut parts = template.split("$(");
+    let first = parts.next().unwrap_or_default().to_owned();
+    parts.fold(first, |text, part| {
+        match part.split_once(')').and_then(|(name, rest)| Some((value(name)?, rest))) {
+            Some((value, rest)) => text + &value + rest,
+            None => text + "$(" + part,
+        }
+    })
+}
