@@ -133,6 +133,8 @@ impl Policy {
 impl Eviction {
     /// The default threshold. The rest is room for garbage, which keeps compaction cheap.
     pub const THRESHOLD_PERCENT: u8 = 70;
+    /// The highest threshold. Beyond it, compaction would rewrite each byte many times to keep up.
+    pub const THRESHOLD_PERCENT_MAX: u8 = 80;
 }
 
 impl EvictionOrder {

@@ -70,6 +70,7 @@ fn status(coordinator: &Coordinator, unreachable: &[Arc<Peer>]) -> NodeStatus {
     let leftover =
         installed.as_ref().map_or(0, |installed| crate::sync::left(installed, &parts.ring, &parts.replica));
     let (filling, given) = (parts.filling.view(), parts.acl.given());
+    let usage = parts.replica.engine().usage();
     NodeStatus {
         cluster: uuid_bytes(parts.ring.cluster()),
         incarnation: uuid_bytes(parts.ring.incarnation()),
@@ -90,6 +91,7 @@ fn status(coordinator: &Coordinator, unreachable: &[Arc<Peer>]) -> NodeStatus {
         keys_owned: coordinator.keys_owned(),
         disk_bytes_free: overview.disk_bytes_free,
         disk_bytes_total: overview.disk_bytes_total,
+        disk_bytes_used: usage.table_bytes + usage.journal_bytes,
         level: dynamo::ring::LEVEL_NEWEST,
         disk_full: parts.replica.committer().is_disk_full(),
         unreachable: unreachable.iter().map(|peer| uuid_bytes(peer.incarnation())).collect(),

@@ -12,7 +12,7 @@ use crate::server;
 use crate::storage::{ActorIds, Committer, DiskMetrics, Engine, EngineError, Space};
 use crate::sync::{AntiEntropy, Delivery, Filling, Puller, Snapshots, Unlisted};
 use crate::tls::Tls;
-use crate::tombstones::{Collector, sweep_collections};
+use crate::tombstones::{Collector, Evictor, sweep_collections};
 use annulus_pki::Role;
 use annulus_proto::v1::SignedRing;
 use annulus_proto::v1::control_server::ControlServer;
@@ -169,6 +169,7 @@ pub async fn run(
     let mut tasks = start_background(&coordinator, &background);
     // Unlike the other tasks, this one is not cancelled at an arbitrary await point: it first finishes its current transaction.
     tasks.spawn(sweep_collections(Arc::new(coordinator.clone()), parts.collector.clone(), background.clone()));
+    tasks.spawn(parts.evictor.clone().run(Arc::new(coordinator.clone()), background.clone()));
     let served = serve(&coordinator, listeners, &shutdown).await;
     background.cancel();
     let drained = drain(tasks).await;
@@ -207,6 +208,7 @@ pub(crate) fn assemble(
         snapshots: Snapshots::new(ring.clone(), replica.clone(), limits.disk_reserve_bytes),
         name: identity.name,
         started: Instant::now(),
+        evictor: Evictor::new(replica.clone(), &limits),
         ring,
         replica,
         peers,

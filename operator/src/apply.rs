@@ -14,6 +14,7 @@ use crate::crd::KeyValueCluster;
 use crate::nodes::{GrpcNodes, NodeError};
 use crate::observe::Seen;
 use crate::ownership::{self, FIELD_MANAGER, Foreign, ForeignClaims};
+use crate::quantity;
 use crate::refusal::{Refusal, refused};
 use annulus_planner::{Action, Desired, Plan, Scaling};
 use dynamo::moves::NotYet;
@@ -239,11 +240,7 @@ impl ActionExecutor<'_> {
                 self.delete::<PersistentVolumeClaim>(volume, volume_uid).await?;
                 self.delete::<Pod>(pod, pod_uid).await?;
             }
-            Action::GrowVolume { name } => {
-                let mut applied = Applied::default();
-                unless_refused(self.grow_volume(name).await, &mut applied.refused)?;
-                return Ok(applied);
-            }
+            Action::GrowVolume { name, bytes } => return self.grow_volume(name, *bytes).await,
             Action::LabelPod { name, uid } => {
                 let labels = build::selector(&self.cluster.name_any());
                 let patch = serde_json::json!({"metadata": {"uid": uid, "labels": labels}});
@@ -457,10 +454,17 @@ impl ActionExecutor<'_> {
         }
     }
 
-    async fn grow_volume(&self, name: &str) -> Result<(), ApplyError> {
+    async fn grow_volume(&self, name: &str, bytes: u128) -> Result<Applied, ApplyError> {
         let size = &self.cluster.spec.storage.size;
+        let is_automatic = quantity::bytes(size) != Some(bytes);
+        let size = if is_automatic { quantity::of_bytes(bytes) } else { size.clone() };
         let patch = serde_json::json!({"spec": {"resources": {"requests": {"storage": size}}}});
-        self.patch::<PersistentVolumeClaim>(name, &patch, "the size").await
+        let mut applied = Applied::default();
+        unless_refused(self.patch::<PersistentVolumeClaim>(name, &patch, "the size").await, &mut applied.refused)?;
+        for refusal in applied.refused.iter_mut().filter(|_| is_automatic) {
+            refusal.why = refusal.why.replace("spec.storage.size", "spec.storage.maxSize");
+        }
+        Ok(applied)
     }
 
     async fn patch<T: Object>(&self, name: &str, patch: &serde_json::Value, part: &str) -> Result<(), ApplyError> {

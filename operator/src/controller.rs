@@ -19,7 +19,7 @@ use crate::ownership::{FIELD_MANAGER, template_editor};
 use crate::refusal::Refusals;
 use crate::status::{Round, status};
 use crate::users::InForce;
-use crate::validate::{Invalid, check_pods, validate};
+use crate::validate::{Invalid, check_eviction, check_pods, validate};
 use crate::{credentials, events};
 use annulus_planner::{Desired, Objects, Plan, Reason, StoredRing};
 use dynamo::token::HashKey;
@@ -305,8 +305,7 @@ async fn round(operator: &Operator, cluster: &KeyValueCluster) -> Result<Action,
         }
     }
     if earlier.is_none() {
-        let read = (Instant::now(), seen.stable.clone());
-        operator.remember(cluster, |memory| memory.stable = Some(read));
+        operator.remember(cluster, |memory| memory.stable = Some((Instant::now(), seen.stable.clone())));
     }
     operator.remember(cluster, |memory| memory.credentials_in_use = credentials::in_use(&seen.observed));
     operator.note_users(cluster, InForce::of(&seen.observed));
@@ -355,6 +354,7 @@ async fn round(operator: &Operator, cluster: &KeyValueCluster) -> Result<Action,
     let failed = failed.or(executor.own_claims(active).await.err());
     let applied = applied.and_then(|applied| failed.map_or(Ok(applied), Err));
     let invalid = desired.err().or(pods_invalid).or(refused).or(jobs_invalid);
+    let invalid = invalid.or(check_eviction(cluster, seen.observed.ring()).err());
     report(operator, cluster, &seen, &plan, invalid.as_ref(), &applied, &jobs).await?;
     applied?;
     // Do not requeue quickly if an invalid spec prevents creating the cluster, because only a spec change can help.
@@ -385,7 +385,7 @@ fn keep_refused(
     if let Ok(desired) = desired {
         desired.notes_losses = !notes_no_losses;
         if refusals.has_size() {
-            desired.volume_bytes = 0;
+            (desired.volume_bytes, desired.volume_bytes_max) = (0, 0);
         }
     }
     seen.compare(built, &refusals);

@@ -61,8 +61,9 @@ pub fn of_action(action: &Action, observed: &Observed, cluster: &str) -> Vec<Eve
             );
             vec![warning("NodeReplaced", note)]
         }
-        Action::GrowVolume { name } => {
-            vec![normal("VolumeGrown", format!("volume claim {name} is being enlarged"))]
+        Action::GrowVolume { name, bytes } => {
+            let size = crate::quantity::of_bytes(*bytes);
+            vec![normal("VolumeGrown", format!("volume claim {name} is being enlarged to {size}"))]
         }
         Action::LabelPod { name, .. } => {
             let note = format!(

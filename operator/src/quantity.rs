@@ -6,6 +6,14 @@ pub fn bytes(text: &str) -> Option<u128> {
     parse(text, 1)
 }
 
+/// A size as a quantity, in the largest binary unit that divides it.
+#[must_use]
+pub fn of_bytes(bytes: u128) -> String {
+    let mut units = [("Ti", 40), ("Gi", 30), ("Mi", 20)].into_iter();
+    let unit = units.find(|(_, power)| bytes.trailing_zeros() >= *power);
+    unit.map_or_else(|| bytes.to_string(), |(unit, power)| format!("{}{unit}", bytes >> power))
+}
+
 /// Parses a quantity in thousandths, such as millicores of CPU.
 #[must_use]
 pub fn thousandths(text: &str) -> Option<u128> {

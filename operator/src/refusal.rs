@@ -71,7 +71,7 @@ impl Refusals {
 /// Returns a fingerprint of the rejected object, which changes when its desired state does.
 fn built_from(cluster: &KeyValueCluster, built: &Built, refusal: &Refusal) -> Option<String> {
     if refusal.kind == CLAIM {
-        return Some(cluster.spec.storage.size.clone());
+        return Some(format!("{} {:?}", cluster.spec.storage.size, cluster.spec.storage.max_size));
     }
     if refusal.kind == "Secret" {
         return serde_json::to_string(&cluster.spec.auth).ok();

@@ -1,6 +1,7 @@
 //! Computes the status from what was observed and applied, never from what is only desired. Performs no I/O.
 
 mod conditions;
+mod disks;
 mod rebalance;
 
 use crate::apply::ApplyError;
@@ -65,7 +66,10 @@ pub fn status(round: &Round<'_>) -> KeyValueClusterStatus {
     let ring = round.ring.map(ring_status).or(before.ring.clone());
     let (rebalance, last_rebalance) = rebalance::rebalance(round, &before);
     let health = health(observed, round.ring);
+    let disks = disks::disks(observed, before.disks);
     KeyValueClusterStatus {
+        disk_use: disks::fullest(&disks),
+        disks,
         phase: Some(phase(round, &health).to_owned()),
         conditions: conditions::conditions(round, &health, rebalance.as_ref(), &before.conditions),
         observed_generation: round.cluster.metadata.generation,

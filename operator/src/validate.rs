@@ -5,12 +5,15 @@
 //! creation of a new cluster, but a running cluster keeps its pod template, and is still scaled and repaired.
 
 use crate::build;
-use crate::crd::{CrossSlotTransactions, KeyValueCluster, NAME_LENGTH_MAX, VolumePolicy};
+use crate::crd::{CrossSlotTransactions, EvictionPolicy, KeyValueCluster, NAME_LENGTH_MAX, VolumePolicy};
 use crate::location::{Location, LocationError, is_name};
 use crate::quantity;
 use crate::schedule::{self, ScheduleError};
 use annulus_planner::Desired;
-use dynamo::ring::{COPY_BYTES_PER_SECOND, LEVEL_ATOMIC, LEVEL_FIRST, LEVEL_NEWEST, Policy, Quorums};
+use dynamo::ring::{
+    COPY_BYTES_PER_SECOND, Eviction, EvictionOrder, LEVEL_ATOMIC, LEVEL_FIRST, LEVEL_NEWEST, LEVEL_POLICY, Policy,
+    Quorums, Ring,
+};
 use dynamo::token::PartitionCount;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::jiff::Timestamp;
@@ -105,6 +108,11 @@ pub enum Invalid {
         /// The invalid value.
         value: String,
     },
+    /// Nodes of earlier releases may still have to read the ring.
+    #[error(
+        "spec.eviction needs data level {LEVEL_POLICY}, and nothing is evicted until then; set spec.dataLevel"
+    )]
+    EvictionLevel,
     /// `spec.replaceAfter` is malformed or too short.
     #[error(
         "spec.replaceAfter must be a length of time of at least {REPLACE_AFTER_SECONDS_MIN} s, such as 30m, and is {0:?}"
@@ -184,6 +192,10 @@ pub fn validate(cluster: &KeyValueCluster, default_image: Option<&str>) -> Resul
     let size = &spec.storage.size;
     let volume_bytes = quantity::bytes(size).filter(|bytes| *bytes > 0);
     let volume_bytes = volume_bytes.ok_or_else(|| Invalid::Size(size.clone()))?;
+    let volume_bytes_max = spec.storage.max_size.as_ref().map_or(Ok(0), |Quantity(size)| {
+        let invalid = || Invalid::Quantity { field: "spec.storage.maxSize".to_owned(), value: size.clone() };
+        quantity::bytes(size).ok_or_else(invalid)
+    })?;
     if ring.is_none() {
         if volume_bytes < VOLUME_BYTES_MIN {
             return Err(Invalid::SizeTooSmall(size.clone()));
@@ -203,12 +215,13 @@ pub fn validate(cluster: &KeyValueCluster, default_image: Option<&str>) -> Resul
         level: data_level(cluster)?,
         quorums,
         copy_bytes_per_second: copy_bytes_per_second(cluster)?,
-        policy: Policy { read_only: build::is_closed(cluster), eviction: None },
+        policy: Policy { read_only: build::is_closed(cluster), eviction: eviction(cluster, volume_bytes)? },
         zones: spec.zones.is_some(),
         zone_weights: zones.weights.into_iter().map(|(zone, weight)| (zone, weight.unsigned_abs())).collect(),
         replace_after_seconds: replace_after(spec.replace_after.as_deref())?,
         delete_on_scale_in: spec.storage.on_scale_in == VolumePolicy::Delete,
         volume_bytes,
+        volume_bytes_max,
         notes_losses: true,
         paused: spec.paused,
     })
@@ -220,6 +233,31 @@ fn copy_bytes_per_second(cluster: &KeyValueCluster) -> Result<u64, Invalid> {
     let (field, min) = ("rebalance.maxBytesPerSecond", COPY_BYTES_PER_SECOND_MIN);
     let enough = u64::try_from(rate).ok().filter(|rate| *rate >= min.unsigned_abs());
     enough.ok_or(Invalid::Range { field, value: rate, min, max: i64::MAX })
+}
+
+fn eviction(cluster: &KeyValueCluster, volume_bytes: u128) -> Result<Option<Eviction>, Invalid> {
+    let Some(wanted) = cluster.spec.eviction else { return Ok(None) };
+    let order = match wanted.policy {
+        EvictionPolicy::VolatileTtl => EvictionOrder::VolatileTtl,
+        EvictionPolicy::AllkeysLrm => EvictionOrder::AllkeysLrm,
+    };
+    let percent = wanted.threshold_percent.unwrap_or(Eviction::THRESHOLD_PERCENT.into());
+    let percent = range("eviction.thresholdPercent", percent, 1, Eviction::THRESHOLD_PERCENT_MAX.into())?;
+    let threshold_percent = u8::try_from(percent).unwrap_or(Eviction::THRESHOLD_PERCENT);
+    // Volumes that have grown are larger than the spec says, also after `maxSize` is removed.
+    let actual_bytes = cluster.status.as_ref().and_then(|status| quantity::bytes(status.volume_size.as_ref()?));
+    let volume_bytes = u64::try_from(volume_bytes.max(actual_bytes.unwrap_or(0))).ok();
+    Ok(Some(Eviction { order, threshold_percent, volume_bytes }))
+}
+
+/// Checks that the ring can have the eviction policy of the spec. If not, everything else is still done.
+///
+/// # Errors
+/// [`Invalid::EvictionLevel`].
+pub fn check_eviction(cluster: &KeyValueCluster, ring: Option<&Ring>) -> Result<(), Invalid> {
+    let wanted = cluster.spec.data_level.and_then(|level| u32::try_from(level).ok());
+    let is_too_low = ring.map(|ring| ring.level).max(wanted).is_some_and(|level| level < LEVEL_POLICY);
+    if cluster.spec.eviction.is_some() && is_too_low { Err(Invalid::EvictionLevel) } else { Ok(()) }
 }
 
 fn data_level(cluster: &KeyValueCluster) -> Result<Option<u32>, Invalid> {

@@ -81,10 +81,12 @@ pub enum Action {
         /// What is wrong with the volume.
         why: String,
     },
-    /// Request the volume size that the spec sets.
+    /// Request a larger size for a volume.
     GrowVolume {
         /// Name of the claim.
         name: String,
+        /// The size to request.
+        bytes: u128,
     },
     /// Restore the labels that were removed from a pod.
     LabelPod {

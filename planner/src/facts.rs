@@ -40,6 +40,8 @@ pub struct Desired {
     pub delete_on_scale_in: bool,
     /// Desired size of each volume, in bytes. 0 leaves the sizes unchanged.
     pub volume_bytes: u128,
+    /// The size up to which volumes are enlarged before they fill, in bytes; 0: they are not.
+    pub volume_bytes_max: u128,
     /// Whether data loss is recorded in the status before the ring changes, and reported until an administrator confirms it.
     pub notes_losses: bool,
     /// Whether the user has paused all actions.
@@ -329,6 +331,18 @@ impl Observed {
         self.volumes.iter().find(|volume| volume.ordinal == ordinal)
     }
 
+    /// The disk use of a pod's node, if it has answered.
+    #[must_use]
+    pub fn disk_use(&self, pod: &Pod) -> Option<DiskUse> {
+        let status = &pod.answer()?.status;
+        let volume_bytes = self.volume(pod.ordinal).and_then(|volume| u64::try_from(volume.has_bytes).ok());
+        // Several volumes may share one file system.
+        let capacity_bytes =
+            volume_bytes.filter(|bytes| *bytes > 0).unwrap_or(u64::MAX).min(status.disk_bytes_total);
+        let used_bytes = if status.disk_bytes_used > 0 { status.disk_bytes_used } else { status.bytes };
+        (capacity_bytes > 0).then_some(DiskUse { live_bytes: status.bytes, used_bytes, capacity_bytes })
+    }
+
     /// Whether this pod's volume has been permanently unreachable for at least `spec.replaceAfter`.
     pub(super) fn is_volume_lost(&self, desired: &Desired, pod: &Pod) -> bool {
         let stranded = self.volume(pod.ordinal).is_some_and(|volume| volume.stranded.is_some());
@@ -376,6 +390,17 @@ impl Observed {
         }
         served
     }
+}
+
+/// How full the volume of a node is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DiskUse {
+    /// Keys and values, before compression.
+    pub live_bytes: u64,
+    /// The node's files.
+    pub used_bytes: u64,
+    /// The size of the volume, or of its file system if that is smaller. Never zero.
+    pub capacity_bytes: u64,
 }
 
 /// Totals of the partition replicas that are being served. Excludes replicas that are being copied, and leftovers from an earlier

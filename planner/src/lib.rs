@@ -24,8 +24,8 @@ mod workload;
 
 pub use action::{Action, Scaling};
 pub use facts::{
-    Answer, Desired, LeftWorkload, Objects, Observation, Observed, Pod, Served, Standby, StoredRing, Volume,
-    Workload,
+    Answer, Desired, DiskUse, LeftWorkload, Objects, Observation, Observed, Pod, Served, Standby, StoredRing,
+    Volume, Workload,
 };
 pub use loss::{LastBackup, Loss};
 pub use processes::{Process, Processes};

@@ -62,6 +62,7 @@ impl Desired {
             replace_after_seconds: 0,
             delete_on_scale_in: false,
             volume_bytes: VOLUME_BYTES,
+            volume_bytes_max: 0,
             notes_losses: false,
             paused: false,
         }

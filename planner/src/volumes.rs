@@ -1,8 +1,15 @@
 //! Deletes and expands volumes. A volume is deleted only after scaling in with a proof, and only if the spec says so. It is never
 //! shrunk.
 
-use super::{Action, Desired, Observed, Reason, Workload};
+use super::{Action, Desired, Observed, Reason, Volume, Workload};
 use dynamo::ring::{MemberState, Ring};
+
+/// Volumes are enlarged by half when a node's files and this reserve take this share of one. The reserve matters for small volumes, of
+/// which a node keeps a large part free.
+const RESERVE_BYTES: u64 = 256 << 20;
+const GROWTH_PERCENT: u64 = 75;
+/// Providers allocate whole gibibytes.
+const GROWTH_UNIT_BYTES: u128 = 1 << 30;
 
 /// Deletes the volume of a member that was removed with a proof, once its pod is gone. Also reports pods and volumes that are
 /// still terminating.
@@ -43,13 +50,33 @@ pub(super) fn discard(
 /// Requests the desired size for a volume that is smaller. Also lowers a larger request that has not been fulfilled, which
 /// cancels an expansion that cannot succeed. Kubernetes allows this as long as the desired size exceeds the volume's actual size.
 pub(super) fn grow(desired: &Desired, observed: &Observed) -> Option<Action> {
+    let wanted = wanted_bytes(desired, observed);
     observed
         .volumes
         .iter()
         .filter(|volume| volume.ordinal < desired.replicas && volume.bound && !volume.terminating)
         .find(|volume| {
-            let wanted = desired.volume_bytes;
             volume.bytes < wanted || (volume.has_bytes > 0 && volume.has_bytes < wanted && wanted < volume.bytes)
         })
-        .map(|volume| Action::GrowVolume { name: volume.name.clone() })
+        .map(|volume| Action::GrowVolume { name: volume.name.clone(), bytes: wanted })
+}
+
+/// The size that all volumes should have. Below the maximum, they follow the largest claim: a node that is added or replaced gets as much
+/// data as the others, and some providers allow only one expansion in several hours.
+fn wanted_bytes(desired: &Desired, observed: &Observed) -> u128 {
+    let needed = |volume: &Volume| {
+        let disk = observed.pod(volume.ordinal).and_then(|pod| observed.disk_use(pod));
+        let is_filling =
+            disk.is_some_and(|disk| disk.used_bytes + RESERVE_BYTES >= disk.capacity_bytes / 100 * GROWTH_PERCENT);
+        // A file system that is much smaller than its volume has yet to be resized.
+        let is_resized = disk.is_some_and(|disk| u128::from(disk.capacity_bytes) >= volume.bytes / 4 * 3);
+        match is_filling && is_resized && volume.has_bytes >= volume.bytes {
+            true => (volume.has_bytes / 2 * 3).next_multiple_of(GROWTH_UNIT_BYTES),
+            false => volume.bytes,
+        }
+    };
+    let volumes =
+        observed.volumes.iter().filter(|volume| volume.ordinal < desired.replicas && !volume.terminating);
+    let largest = volumes.filter(|_| desired.volume_bytes_max > 0).map(needed).max().unwrap_or(0);
+    largest.min(desired.volume_bytes_max).max(desired.volume_bytes)
 }

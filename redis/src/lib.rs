@@ -13,6 +13,7 @@ mod commands;
 pub mod config;
 mod connection;
 pub mod database;
+pub mod eviction;
 #[cfg(test)]
 mod fuzz;
 mod glob;

@@ -152,6 +152,11 @@ pub trait KeyValue: Send + Sync + 'static {
         self.ring().map(|view| view.ring().policy).unwrap_or_default()
     }
 
+    /// What a client's write has to wait for while eviction is behind. The wait is bounded.
+    fn write_delay(&self) -> Option<BoxFuture<'static, ()>> {
+        None
+    }
+
     /// Returns a number that is unique among everything written in the same hash slot.
     fn unique_number(&self) -> u64 {
         rand::random()
@@ -245,6 +250,11 @@ pub struct Write {
 /// The error for a client's write while the [policy](KeyValue::policy) is read-only.
 pub const READ_ONLY: &str = "READONLY You can't write against a read only replica. This cluster is a standby, or a standby has replaced it";
 
+/// The value of `maxmemory-policy`.
+pub(crate) fn eviction_policy(store: &dyn KeyValue) -> &'static str {
+    store.policy().eviction.map_or("noeviction", |eviction| eviction.order.name())
+}
+
 /// Maximum number of concurrent store operations for one command.
 pub const OPERATIONS_MAX: usize = 256;
 
@@ -303,6 +313,8 @@ pub struct Overview {
     pub moved_bytes: u64,
     /// Number of keys in this node's partitions that it has found expired since it started.
     pub expired: u64,
+    /// Keys that this node has evicted since it started.
+    pub evicted: u64,
     /// Whether the node is a member of its ring and is ready for requests.
     pub ready: bool,
     /// Names of members that this node cannot reach now.

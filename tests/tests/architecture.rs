@@ -134,6 +134,7 @@ fn modules_depend_only_on_lower_layers() -> anyhow::Result<()> {
                 "users",
                 "commands",
                 "transaction",
+                "eviction",
                 "state",
                 "local_commands",
                 "connection",

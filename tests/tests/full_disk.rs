@@ -1,4 +1,5 @@
 //! Rings whose disks are all full: scaling out, deleting, flushing and expiry each free space, so that writes resume.
+//! A cache evicts keys before its disks fill.
 
 use annulus_tests::capacity::{Filler, Metrics, disk_use, eventually};
 use annulus_tests::ring::{Ring, free_ports, supervise};
@@ -42,18 +43,18 @@ struct SmallRing {
 }
 
 impl SmallRing {
-    fn start() -> anyhow::Result<Self> {
+    fn start(flags: &[&str]) -> anyhow::Result<Self> {
         let (dir, resp_port) = (tempfile::tempdir()?, free_ports()?);
         let disks = (0..3).map(|node| Disk::mount(dir.path().join(format!("node-{node}"))));
         let disks = disks.collect::<anyhow::Result<_>>()?;
-        let supervisor = supervise(dir.path(), resp_port, &ENVIRONMENT, &["--nodes", "3"])?;
+        let supervisor = supervise(dir.path(), resp_port, &ENVIRONMENT, &[&["--nodes", "3"], flags].concat())?;
         let ring = Ring { supervisor, dir, resp_port };
         Ok(Self { filler: Filler::connect(&ring.address(0))?, disks, ring })
     }
 
     /// Returns a ring whose disks are full, and the number of bytes that it has accepted.
     fn full() -> anyhow::Result<(Self, u64)> {
-        let mut ring = Self::start()?;
+        let mut ring = Self::start(&[])?;
         ensure!(ring.filler.fill(TIMEOUT)?, "the disks did not fill up");
         let bytes = ring.filler.bytes();
         ensure!(bytes > DISK_BYTES / 4, "only {bytes} bytes were accepted");
@@ -120,7 +121,7 @@ fn flushall_frees_the_disks_and_writes_resume() -> anyhow::Result<()> {
 
 #[test]
 fn expiry_frees_the_disks_and_writes_resume() -> anyhow::Result<()> {
-    let mut ring = SmallRing::start()?;
+    let mut ring = SmallRing::start(&[])?;
     // All keys expire at the same time. If the disks are not full by then, retry with twice the TTL.
     let mut lifetime = Duration::from_secs(25);
     loop {
@@ -137,4 +138,21 @@ fn expiry_frees_the_disks_and_writes_resume() -> anyhow::Result<()> {
     ring.filler.expires_at_ms = None;
     ring.filler.forget();
     ring.until_empty_and_writable(bytes)
+}
+
+#[test]
+fn a_cache_takes_five_times_its_disks_without_refusing_a_write() -> anyhow::Result<()> {
+    let mut ring = SmallRing::start(&["--eviction", "allkeys-lrm"])?;
+    for _ in 0..5 {
+        ring.filler.write(DISK_BYTES, 2 * TIMEOUT)?;
+        assert_eq!(ring.filler.bytes_at_first_refusal, None);
+    }
+    ring.filler.forget();
+    ring.filler.write(DISK_BYTES / 50, TIMEOUT)?;
+    ring.filler.verify()?;
+    for node in 0..3 {
+        let metrics = Metrics::read(&format!("127.0.0.1:{}", ring.ring.resp_port + 3000 + node))?;
+        ensure!(metrics.get("annulus_stored_bytes")? > DISK_BYTES / 5, "too much was evicted: {metrics:?}");
+    }
+    Ok(())
 }

@@ -74,6 +74,7 @@ impl Coordinator {
             copying_partitions: u32::try_from(filling.copying).unwrap_or(u32::MAX),
             moved_bytes: filling.moved_since_start,
             expired: parts.collector.view().expired,
+            evicted: parts.evictor.evicted(),
             ready: installed.is_some_and(|installed| installed.me.is_some()) && self.has_met_enough(),
             unreachable: away.map(|peer| peer.name().to_owned()).collect(),
             disk_bytes_free: disk.bytes_free,

@@ -121,13 +121,7 @@ impl Coordinator {
                 return Box::pin(self.answer_ballot(&ballot, placement_epoch)).await;
             }
             Some(Operation::Hint(hint)) => return self.hold_for(installed, token, &key, hint).await,
-            Some(Operation::ReadHint(hint)) => {
-                let target = uuid_from("incarnation", &hint.incarnation).map_err(invalid)?;
-                replica.hints.prefetch(target, token, &key).await;
-                let object = replica.hints.read(target, token, &key).map_err(|error| refused(error.into()))?;
-                let object = found::Object { at: 0, object: object.unwrap_or_default() };
-                Ok(reply::Result::Found(Found { objects: vec![object], readers: Vec::new() }))
-            }
+            Some(Operation::ReadHint(hint)) => self.read_hint_for(token, &key, &hint.incarnation).await,
             Some(Operation::Conclude(partition)) => {
                 Box::pin(self.conclude_for(installed, partition, placement_epoch)).await
             }
@@ -156,6 +150,20 @@ impl Coordinator {
             None => Err(failed(failure::Code::Invalid, "no operation")),
         };
         answer.map(Handled::Done)
+    }
+
+    /// Reads the object that is kept for another member.
+    async fn read_hint_for(
+        &self,
+        token: Token,
+        key: &Bytes,
+        member: &Bytes,
+    ) -> Result<reply::Result, reply::Result> {
+        let (hints, target) = (&self.parts.replica.hints, uuid_from("incarnation", member).map_err(invalid)?);
+        hints.prefetch(target, token, key).await;
+        let object = hints.read(target, token, key).map_err(|error| self.refusal(error.into()))?;
+        let object = found::Object { at: 0, object: object.unwrap_or_default() };
+        Ok(reply::Result::Found(Found { objects: vec![object], readers: Vec::new() }))
     }
 
     /// Stores a hint for an unreachable member.

@@ -20,7 +20,7 @@ impl fmt::Debug for NodeMetrics {
 
 impl Collector for NodeMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder) -> Result<(), fmt::Error> {
-        let (node, parts) = (self.0.describe(), &self.0.parts);
+        let (node, parts, slots) = (self.0.describe(), &self.0.parts, &self.0.parts.slots.statistics);
         let (replica, repair, collector) = (&parts.replica, parts.anti_entropy.view(), parts.collector.view());
         let hints_since_ms = replica.hints.oldest_ms().unwrap_or_else(|| replica.now_ms());
         let hint_age_seconds = replica.now_ms().saturating_sub(hints_since_ms) / 1000;
@@ -52,7 +52,6 @@ impl Collector for NodeMetrics {
             let gauge = ConstGauge::new(i64::try_from(value).unwrap_or(i64::MAX));
             gauge.encode(encoder.encode_descriptor(name, help, None, MetricType::Gauge)?)?;
         }
-        let slots = &parts.slots.statistics;
         let counters = [
             ("annulus_repair_comparisons", "Comparisons with other members begun", repair.comparisons),
             ("annulus_repair_failures", "Comparisons with other members that ended early", repair.failed),
@@ -62,6 +61,7 @@ impl Collector for NodeMetrics {
                 "Writes refused because their keys had too many siblings",
                 replica.siblings_refused(),
             ),
+            ("annulus_evicted_keys", "Keys that this node has evicted from all replicas", node.evicted),
             ("annulus_collected", "Deleted or expired keys removed everywhere", collector.collected),
             (
                 "annulus_collect_failures",

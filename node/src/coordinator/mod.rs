@@ -39,7 +39,7 @@ use crate::ring_state::{Installed, RingState};
 use crate::storage::StorageError;
 use crate::sync::{AntiEntropy, Filling, Puller, Snapshots};
 use crate::tls::Tls;
-use crate::tombstones::Collector;
+use crate::tombstones::{Collector, Evictor};
 use annulus_redis::Acl;
 use annulus_redis::broker::events::KeyEvent;
 use annulus_redis::broker::{Broker, Message, Names, Subscription};
@@ -89,6 +89,8 @@ pub(crate) struct NodeParts {
     pub anti_entropy: Arc<AntiEntropy>,
     /// Removes deleted and expired keys from all replicas.
     pub collector: Arc<Collector>,
+    /// Deletes keys of a cache before the disk fills.
+    pub evictor: Arc<Evictor>,
     /// Subscriptions of the clients of this node.
     pub broker: Arc<Broker>,
     /// Executes transaction programs.
@@ -256,6 +258,10 @@ impl KeyValue for Coordinator {
 
     fn policy(&self) -> Policy {
         self.parts.ring.look(|installed| installed.view.ring().policy).unwrap_or_default()
+    }
+
+    fn write_delay(&self) -> Option<BoxFuture<'static, ()>> {
+        self.parts.evictor.write_delay()
     }
 
     fn limits(&self) -> &Limits {

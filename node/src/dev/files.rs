@@ -30,6 +30,9 @@ pub struct Settings {
     /// The data level that is requested.
     #[serde(skip)]
     pub data_level: Option<u32>,
+    /// Which keys are evicted, if any.
+    #[serde(skip)]
+    pub eviction: Option<dynamo::ring::EvictionOrder>,
 }
 
 /// The desired size of a ring, which can change while it runs.

@@ -84,6 +84,9 @@ struct Run {
     /// Rate limit for copying data between nodes, in bytes per second. It applies to each node, in each direction.
     #[arg(long, default_value_t = COPY_BYTES_PER_SECOND)]
     max_bytes_per_second: u64,
+    /// Evict keys before the disks fill: those with an expiry, soonest first, or any, the least recently modified first. Default: none.
+    #[arg(long, value_name = "POLICY", value_parser = ["volatile-ttl", "allkeys-lrm"])]
+    eviction: Option<String>,
     /// Redis ACL file that defines the users. Without it, clients do not have to authenticate.
     #[arg(long)]
     acl_file: Option<PathBuf>,
@@ -144,6 +147,7 @@ async fn supervise(run: Run) -> anyhow::Result<()> {
         acl_file: run.acl_file.map(std::path::absolute).transpose()?,
         insecure: run.insecure,
         data_level: run.data_level,
+        eviction: run.eviction.map(|name| serde_json::from_value(name.into())).transpose()?,
     };
     let settings = directory.settings_or(settings)?;
     let kept = directory.wish();

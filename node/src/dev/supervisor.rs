@@ -8,7 +8,7 @@ use annulus_planner::{Action, Desired, Observed, Plan, Process, Processes, Serve
 use annulus_proto::v1::NodeStatus;
 use anyhow::{Context, bail};
 use dynamo::moves;
-use dynamo::ring::{Quorums, Ring, from_json};
+use dynamo::ring::{Eviction, Policy, Quorums, Ring, from_json};
 use dynamo::token::{HashKey, PartitionCount};
 use std::collections::BTreeMap;
 use std::io::{Write, stdout};
@@ -138,7 +138,11 @@ impl Supervisor {
         let quorums = Quorums { n: wish.n, r: u8::try_from(r)?, w: u8::try_from(w)?, sloppy: true };
         let (nodes, partitions) = (u32::try_from(wish.nodes)?, PartitionCount::new(partitions)?);
         let desired = Desired::processes(cluster, NODE, nodes, partitions, quorums, copy_bytes_per_second);
-        Ok(Desired { delete_on_scale_in: true, level: self.settings.data_level, ..desired })
+        let threshold_percent = Eviction::THRESHOLD_PERCENT;
+        let eviction =
+            self.settings.eviction.map(|order| Eviction { order, threshold_percent, volume_bytes: None });
+        let policy = Policy { eviction, ..Policy::default() };
+        Ok(Desired { delete_on_scale_in: true, level: self.settings.data_level, policy, ..desired })
     }
 
     /// Starts and stops processes to match the count that the planner has chosen. Returns whether they already matched it.

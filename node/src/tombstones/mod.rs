@@ -10,9 +10,12 @@
 //!
 //! The queues between the loops are bounded. When one is full, the slot is marked, and is scanned again once the queue has
 //! capacity.
+//!
+//! In a cache, `evict` deletes live keys before the disk fills.
 
 mod collect;
 mod due;
+mod evict;
 mod expiry;
 mod for_peers;
 mod lead;
@@ -22,5 +25,6 @@ mod scan;
 mod sweep;
 
 pub use collect::{Collector, CollectorView};
+pub use evict::Evictor;
 pub use expiry::Gone;
 pub use sweep::sweep_collections;

@@ -337,3 +337,15 @@ async fn large_unauthenticated_requests_are_rejected() {
     let refused = HealthClient::new(channel).check(request).await.unwrap_err();
     assert_eq!(refused.code(), Code::OutOfRange, "{refused}");
 }
+
+#[tokio::test]
+async fn a_read_only_cluster_refuses_puts_and_deletes() {
+    let (store, channel, _) = connect().await;
+    let mut client = KeyValueClient::new(channel);
+    client.put(put("one", &GetResponse::default())).await.unwrap();
+    store.policy.lock().unwrap().read_only = true;
+    let put = client.put(put("two", &GetResponse::default())).await.unwrap_err();
+    let delete = client.delete(DeleteRequest { key: "a".into(), ..DeleteRequest::default() }).await.unwrap_err();
+    assert_eq!([put.code(), delete.code()], [Code::FailedPrecondition; 2]);
+    assert_eq!(values(client.get(get()).await.unwrap().get_ref()), [b"one"]);
+}

@@ -13,6 +13,7 @@ mod collect;
 mod converge;
 mod costs;
 mod events;
+mod evicting;
 mod exact;
 mod flushed;
 mod guarantees;

@@ -14,11 +14,12 @@ pub use backup::{Backup, BackupStatus, JobPhase, JobStatus, RequestStatus, Resto
 pub use pod_template::PodTemplate;
 pub use service::{ClientService, ExternalTrafficPolicy, ServiceType};
 pub use spec::{
-    Auth, AuthMode, ClientTls, Consistency, CrossSlotTransactions, ImagePullPolicy, IssuerRef, KeyValueCluster,
-    KeyValueClusterSpec, Rebalance, Redis, Storage, Tls, UserNamespace, VolumePolicy, Zones,
+    Auth, AuthMode, ClientTls, Consistency, CrossSlotTransactions, Eviction, EvictionPolicy, ImagePullPolicy,
+    IssuerRef, KeyValueCluster, KeyValueClusterSpec, Rebalance, Redis, Storage, Tls, UserNamespace, VolumePolicy,
+    Zones,
 };
 pub use status::{
-    DATA_LOST, KeyValueClusterStatus, LastRebalance, LostData, NodeVolume, RebalanceStatus, RingStatus,
+    DATA_LOST, KeyValueClusterStatus, LastRebalance, LostData, NodeDisk, NodeVolume, RebalanceStatus, RingStatus,
 };
 pub use user::{
     ClusterReference, KeyValueUser, KeyValueUserSpec, KeyValueUserStatus, PasswordSource, SecretTemplate,
@@ -123,7 +124,7 @@ fn restrict_amounts(fields: &mut Map<String, Value>) {
     for (name, field) in fields {
         let amount = match name.as_str() {
             "limits" | "requests" => field.get_mut("additionalProperties"),
-            "divisor" | "sizeLimit" | "size" => Some(field),
+            "divisor" | "sizeLimit" | "size" | "maxSize" => Some(field),
             _ => None,
         };
         let is_amount = |amount: &&mut Value| amount.get("x-kubernetes-int-or-string").is_some();

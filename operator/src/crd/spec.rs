@@ -33,6 +33,7 @@ use std::collections::BTreeMap;
     printcolumn(name = "N", type_ = "integer", json_path = ".spec.replicationFactor"),
     printcolumn(name = "Epoch", type_ = "integer", json_path = ".status.ring.epoch"),
     printcolumn(name = "Left", type_ = "integer", json_path = ".status.rebalance.partitionsLeft"),
+    printcolumn(name = "Disk", type_ = "string", json_path = ".status.diskUse"),
     printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp"),
     printcolumn(name = "Partitions", type_ = "integer", json_path = ".spec.partitions", priority = 1),
     printcolumn(name = "Moved", type_ = "integer", json_path = ".status.rebalance.bytesMoved", priority = 1),
@@ -74,8 +75,8 @@ pub struct KeyValueClusterSpec {
     pub partitions: i32,
     /// Format level of the stored data. It is never lowered, and nodes of earlier releases cannot read a higher level than theirs. 2:
     /// collections as large as the disks. 3: expiry of hash fields. 4: records of commands in flight between hash slots, and bounded
-    /// metadata for each key. 5: storage in shards, which frees disk space even on a full disk. Default: the newest level for a new
-    /// cluster; an upgraded cluster keeps its level.
+    /// metadata for each key. 5: storage in shards, which frees disk space even on a full disk; eviction; read-only standbys; the
+    /// order of hash fields. Default: the newest level for a new cluster; an upgraded cluster keeps its level.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 5))]
     pub data_level: Option<i32>,
@@ -85,6 +86,10 @@ pub struct KeyValueClusterSpec {
     /// Settings of each node's persistent volume.
     #[serde(default)]
     pub storage: Storage,
+    /// Makes the cluster a cache: nodes delete keys before their disks fill. Needs data level 5. A change restarts nothing. Default: nothing
+    /// is evicted, and writes are refused when the disks are full.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub eviction: Option<Eviction>,
     /// Spreads the replicas of each key across failure domains.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub zones: Option<Zones>,
@@ -185,7 +190,9 @@ pub struct Consistency {
 #[serde(rename_all = "camelCase")]
 #[x_kube(
     validation = Rule::new("has(self.storageClassName) == has(oldSelf.storageClassName) && (!has(self.storageClassName) || self.storageClassName == oldSelf.storageClassName)")
-        .message("spec.storage.storageClassName may not be changed, for volumes keep their class; make another cluster in the class you want and copy the data")
+        .message("spec.storage.storageClassName may not be changed, for volumes keep their class; make another cluster in the class you want and copy the data"),
+    validation = Rule::new("!has(self.maxSize) || !isQuantity(string(self.size)) || isQuantity(string(self.maxSize)) && quantity(string(self.maxSize)).compareTo(quantity(string(self.size))) >= 0")
+        .message("spec.storage.maxSize must be a size of at least spec.storage.size; raise it, or remove it")
 )]
 pub struct Storage {
     /// Size of each volume, such as `10Gi`. The minimum is 512Mi. Can be increased if the storage class allows volume expansion.
@@ -197,6 +204,10 @@ pub struct Storage {
             .message("spec.storage.size must be a size of at least 512Mi, such as 10Gi: a node keeps some room free for its own work")
     )]
     pub size: String,
+    /// Lets the operator enlarge all volumes up to this size, by half each time that one is about three quarters full. The storage class
+    /// has to allow expansion. `size` is not changed. Default: volumes grow only with `size`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_size: Option<Quantity>,
     /// Storage class of the volumes. If unset, the default class is used. Set it to an empty string to use manually provisioned
     /// volumes without a class. Cannot be changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -209,6 +220,29 @@ pub struct Storage {
     /// Whether to retain or delete the volumes when the cluster is deleted.
     #[serde(default)]
     pub on_delete: VolumePolicy,
+}
+
+/// Which keys are evicted, and when.
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, PartialEq, Eq)]
+#[serde(rename_all = "camelCase")]
+pub struct Eviction {
+    /// `volatile-ttl` evicts only keys with an expiry, those that expire soonest first. `allkeys-lrm` evicts any key, the least recently
+    /// modified first.
+    pub policy: EvictionPolicy,
+    /// A node evicts while its live data takes more than this share of the space that it can fill. A higher share means more compaction.
+    /// Default: 70.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = 1, max = 80))]
+    pub threshold_percent: Option<i32>,
+}
+
+/// Which keys are evicted, by the names of `maxmemory-policy` in Redis.
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, PartialEq, Eq)]
+#[serde(rename_all = "kebab-case")]
+#[allow(missing_docs)]
+pub enum EvictionPolicy {
+    VolatileTtl,
+    AllkeysLrm,
 }
 
 /// Whether to retain or delete a volume that is no longer used.
@@ -420,6 +454,7 @@ impl Default for Storage {
     fn default() -> Self {
         Self {
             size: default_size(),
+            max_size: None,
             storage_class_name: None,
             on_scale_in: VolumePolicy::Retain,
             on_delete: VolumePolicy::Retain,

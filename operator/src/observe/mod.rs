@@ -147,7 +147,8 @@ pub async fn observe(
         None => None,
     };
     let mut troubles = objects::troubles(&pods, &seen_pods, now);
-    troubles.extend(claims.iter().filter_map(|claim| objects::growing(claim, &cluster.spec.storage.size)));
+    let largest = cluster.spec.storage.max_size.as_ref().map_or(&cluster.spec.storage.size, |size| &size.0);
+    troubles.extend(claims.iter().filter_map(|claim| objects::growing(claim, largest)));
     let (volumes, volumes_checked) = volumes(client, &name, &claims, &seen_pods).await;
     let released = released::released(client, cluster, &stored, &seen_pods, &claims).await?;
     let begins = begins(&stored, known_epoch, stateful_set.is_some(), &seen_pods);

@@ -5,6 +5,7 @@
 
 mod api_server;
 mod backups;
+mod capacity;
 mod closed_loop;
 mod crd;
 mod decision_table;

@@ -213,7 +213,7 @@ async fn chart_grants_exactly_the_permissions_in_use() {
         Action::CreateRing(ring()),
         Action::RestoreRing { ring: ring(), from: name.clone() },
         Action::ScaleWorkload { replicas: 2, proven: proven.clone(), why: shrink },
-        Action::GrowVolume { name: name.clone() },
+        Action::GrowVolume { name: name.clone(), bytes: 20 << 30 },
         Action::DeleteVolume { name: name.clone(), uid: uid.clone() },
         Action::LabelPod { name: name.clone(), uid: uid.clone() },
         Action::RestartPod { name, uid: uid.clone() },

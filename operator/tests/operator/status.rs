@@ -32,7 +32,7 @@ fn look_with(
     of_round(&world.observe(), plan, invalid, cluster, second)
 }
 
-fn of_round(
+pub fn of_round(
     observed: &Observed,
     plan: &Plan,
     invalid: Option<&Invalid>,

@@ -23,7 +23,7 @@ const OVERTAKEN_FOR: Duration = Duration::from_secs(1);
 const WANTED_MAX: usize = 1000;
 const WANTED_BYTES_MAX: usize = 64 << 10;
 
-/// Event names by their class letter in `notify-keyspace-events`. Annulus never evicts keys, and has no modules.
+/// Event names by their class letter in `notify-keyspace-events`. Annulus has no modules.
 const CLASSES: [(char, &str); 10] = [
     ('g', "del expire persist rename_from rename_to move_from move_to copy_to restore"),
     ('$', "set setrange append incrby incrbyfloat setbit pfadd"),

@@ -113,7 +113,7 @@ impl Options {
                     options.absolute = true;
                     rest
                 }
-                // Redis uses IDLETIME and FREQ for eviction. Annulus never evicts, so it only validates them.
+                // Redis uses IDLETIME and FREQ for eviction. The policies of Annulus use neither, so it only validates them.
                 (b"idletime", [seconds, rest @ ..]) => {
                     let seconds = integer(seconds).ok_or(CommandError::NotInteger)?;
                     if seconds < 0 {

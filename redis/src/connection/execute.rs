@@ -5,6 +5,7 @@ pub(super) mod plan;
 mod program;
 mod transaction;
 
+use crate::catalogue::categories::may_write;
 use crate::catalogue::events::{events, is_plain_write};
 use crate::catalogue::table::{Access, Id, Plan, Spec};
 use crate::commands::store::{Found, Store};
@@ -25,6 +26,11 @@ use transaction::{exec, watch};
 
 /// Executes a batch of commands: a single command, several GETs, or several changes to one key.
 pub(super) async fn run(server: &Server, client: &Client, commands: &mut [Command]) {
+    if commands.first().is_some_and(may_add_data)
+        && let Some(delay) = server.store.write_delay()
+    {
+        delay.await;
+    }
     let [command] = commands else { return run_without_blocking(server, commands).await };
     let outcome = match (command.spec.id, command.plan) {
         (Id::Watch, _) => Box::pin(watch(server, command)).await,
@@ -39,6 +45,12 @@ pub(super) async fn run(server: &Server, client: &Client, commands: &mut [Comman
         _ => return run_without_blocking(server, commands).await,
     };
     command.outcome = Some(outcome);
+}
+
+/// Whether a command has to wait while eviction is behind. Deletions free space, so they do not.
+fn may_add_data(Command { spec, arguments, .. }: &Command) -> bool {
+    let deletes = spec.is_flush() || matches!(spec.id, Id::Del | Id::Unlink);
+    spec.id == Id::Exec || (may_write(spec, arguments) && !deletes)
 }
 
 /// Executes a batch of commands without blocking: they either have no need to block or must not, as inside a transaction.

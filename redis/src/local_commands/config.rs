@@ -10,6 +10,7 @@ use crate::protocol::parse::integer;
 use crate::protocol::reply::Reply;
 use crate::state::server::Server;
 use crate::state::slow_log::SlowLog;
+use crate::store::eviction_policy;
 use bytes::Bytes;
 
 /// `CONFIG GET pattern [pattern …]`
@@ -151,7 +152,7 @@ fn settings(server: &Server) -> Vec<(&'static str, String)> {
         ("latency-monitor-threshold", String::from("0")),
         ("maxclients", limits.connections_max.to_string()),
         ("maxmemory", String::from("0")),
-        ("maxmemory-policy", String::from("noeviction")),
+        ("maxmemory-policy", eviction_policy(&*server.store).to_owned()),
         (NOTIFICATIONS, server.broker.events.classes().0.to_string()),
         ("proto-max-bulk-len", limits.value_bytes_max.max(limits.key_bytes_max).to_string()),
         ("replicaof", String::new()),

@@ -7,7 +7,7 @@ use crate::protocol::reply::Reply;
 use crate::state::clients::Choices;
 use crate::state::server::Server;
 use crate::state::slots::{host_and_port, node_id};
-use crate::store::Overview;
+use crate::store::{Overview, eviction_policy};
 use bytes::Bytes;
 use std::fmt::Write as _;
 
@@ -51,7 +51,7 @@ fn sections(server: &Server, overview: &Overview) -> Vec<(&'static str, Fields)>
     vec![
         ("Server", identity(server, overview)),
         ("Clients", clients(server)),
-        ("Memory", memory(server.memory.held_bytes())),
+        ("Memory", memory(server)),
         ("Persistence", persistence(server)),
         ("Stats", counters(server, overview)),
         ("Replication", replication(overview)),
@@ -94,7 +94,7 @@ fn clients(server: &Server) -> Fields {
     ]
 }
 
-fn memory(client_bytes: usize) -> Fields {
+fn memory(server: &Server) -> Fields {
     let resident_bytes = resident_bytes().unwrap_or(0);
     let peak_bytes = told_bytes("/proc/self/status", "VmHWM:").unwrap_or(0).max(resident_bytes);
     let system_bytes = told_bytes("/proc/meminfo", "MemTotal:").unwrap_or(0);
@@ -110,11 +110,11 @@ fn memory(client_bytes: usize) -> Fields {
         ("total_system_memory_human", human(system_bytes)),
         // `used_memory` is the resident set size, so the ratio is always 1.
         ("mem_fragmentation_ratio", String::from("1.00")),
-        // The data is on disk, so `maxmemory` is 0: keys are never evicted.
-        ("mem_clients_normal", client_bytes.to_string()),
+        ("mem_clients_normal", server.memory.held_bytes().to_string()),
+        // The data is on disk, and eviction depends on disk use. Tools would compare a limit here with the memory of the process.
         ("maxmemory", String::from("0")),
         ("maxmemory_human", human(0)),
-        ("maxmemory_policy", String::from("noeviction")),
+        ("maxmemory_policy", eviction_policy(&*server.store).to_owned()),
     ]
 }
 
@@ -151,8 +151,7 @@ fn counters(server: &Server, overview: &Overview) -> Fields {
         ("expired_keys", overview.expired.to_string()),
         ("keyspace_hits", totals.hits.to_string()),
         ("keyspace_misses", totals.misses.to_string()),
-        // Keys are never evicted.
-        ("evicted_keys", String::from("0")),
+        ("evicted_keys", overview.evicted.to_string()),
         ("pubsub_channels", listened_to(Subscription::Channel)),
         ("pubsub_patterns", listened_to(Subscription::Pattern)),
         ("pubsubshard_channels", listened_to(Subscription::ShardChannel)),

@@ -8,6 +8,7 @@ mod collections;
 mod cross_slot;
 mod differential;
 mod events;
+mod eviction;
 mod field_expiry;
 mod functions;
 mod lately;

@@ -58,6 +58,9 @@ impl Service {
     async fn put(&self, caller: &Caller, request: PutRequest) -> Result<PutResponse, Status> {
         caller.may(&[SET, request.key.clone(), Bytes::new()])?;
         self.check_writable()?;
+        if let Some(delay) = self.store.write_delay() {
+            delay.await;
+        }
         let options = consistency(request.quorum)?;
         let write = put_write(&request, self.store.now_ms())?;
         let expires = write.expires_at_ms.is_some();

@@ -271,9 +271,9 @@ impl World {
                 let volume = self.volumes.remove(&ordinal).unwrap();
                 self.destroyed.insert(volume.node.incarnation);
             }
-            Action::GrowVolume { name, .. } => {
+            Action::GrowVolume { name, bytes } => {
                 let ordinal: u32 = name.rsplit('-').next().unwrap().parse().unwrap();
-                self.volumes.get_mut(&ordinal).unwrap().bytes = self.desired.volume_bytes;
+                self.volumes.get_mut(&ordinal).unwrap().bytes = *bytes;
             }
             Action::RestartPod { name, .. } => {
                 let ordinal = self.desired.ordinal(&name).unwrap();

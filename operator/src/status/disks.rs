@@ -1,0 +1,37 @@
+//! The disk use of the nodes. Every write changes it, so the status follows only noticeable changes.
+
+use crate::crd::NodeDisk;
+use annulus_planner::{DiskUse, Observed, Pod};
+
+/// Smaller changes are never noticeable, in bytes.
+const CHANGE_BYTES_MIN: i64 = 1 << 20;
+
+/// The figures to report. A node that does not answer keeps its previous ones.
+pub(super) fn disks(observed: &Observed, before: Vec<NodeDisk>) -> Vec<NodeDisk> {
+    let disk = |pod: &Pod| {
+        let Some(DiskUse { live_bytes, used_bytes, capacity_bytes }) = observed.disk_use(pod) else {
+            return before.iter().find(|known| known.node == pod.name).cloned();
+        };
+        let [live_bytes, used_bytes, capacity_bytes] =
+            [live_bytes, used_bytes, capacity_bytes].map(|bytes| i64::try_from(bytes).unwrap_or(i64::MAX));
+        Some(NodeDisk { node: pod.name.clone(), live_bytes, used_bytes, capacity_bytes })
+    };
+    let now: Vec<NodeDisk> = observed.pods.iter().filter_map(disk).collect();
+    let is_similar =
+        now.len() == before.len() && now.iter().zip(&before).all(|(now, before)| is_similar(now, before));
+    if is_similar { before } else { now }
+}
+
+/// The share of its volume that the fullest node uses.
+pub(super) fn fullest(disks: &[NodeDisk]) -> Option<String> {
+    let percent = |disk: &NodeDisk| i128::from(disk.used_bytes) * 100 / i128::from(disk.capacity_bytes.max(1));
+    disks.iter().map(percent).max().map(|percent| format!("{percent}%"))
+}
+
+fn is_similar(now: &NodeDisk, before: &NodeDisk) -> bool {
+    let figures = |disk: &NodeDisk| [disk.live_bytes, disk.used_bytes, disk.capacity_bytes];
+    let is_close = |(new, old): (i64, i64)| {
+        new.saturating_sub(old).saturating_abs() < (before.capacity_bytes / 100).min(old / 4).max(CHANGE_BYTES_MIN)
+    };
+    now.node == before.node && figures(now).into_iter().zip(figures(before)).all(is_close)
+}
