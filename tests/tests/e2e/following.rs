@@ -12,7 +12,7 @@ use anyhow::{Context, ensure};
 use nix::sys::signal::Signal;
 use std::time::{Duration, Instant};
 
-const CLAIM: &str = "apiVersion: v1
+pub const CLAIM: &str = "apiVersion: v1
 kind: PersistentVolumeClaim
 metadata: {name: archive}
 spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}
@@ -168,11 +168,11 @@ fn up_to_ms(cluster: &KeyValueCluster) -> anyhow::Result<u64> {
     Ok(u64::try_from(up_to.0.as_millisecond())?)
 }
 
-fn has_phase(cluster: &KeyValueCluster, phase: &str) -> bool {
+pub fn has_phase(cluster: &KeyValueCluster, phase: &str) -> bool {
     cluster.status.as_ref().is_some_and(|status: &KeyValueClusterStatus| status.phase.as_deref() == Some(phase))
 }
 
-fn is(cluster: &KeyValueCluster, condition: &str) -> bool {
+pub fn is(cluster: &KeyValueCluster, condition: &str) -> bool {
     let conditions = cluster.status.iter().flat_map(|status| &status.conditions);
     conditions.into_iter().any(|found| found.type_ == condition && found.status == "True")
 }

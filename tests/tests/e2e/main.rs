@@ -15,6 +15,7 @@ mod life;
 mod lifecycle;
 mod losses;
 mod operations;
+mod platform;
 mod replacement;
 mod restarts;
 mod scaling;
