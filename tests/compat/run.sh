@@ -118,6 +118,10 @@ if [ "$where" = loopback ]; then
     "env ANNULUS_NODE='$target/debug/annulus-node' python3 '$here/redis_tests.py'"
   check bullmq-tests "$here/../packages.sh ip=iproute2 && '$here/bullmq.sh' install" \
     "env ANNULUS_NODE='$target/debug/annulus-node' '$here/bullmq.sh'"
+  # Other projects' own tests, likewise.
+  for suite in rq asynq redis-py fakeredis; do
+    check "$suite-tests" "python3 '$here/suites.py' install $suite" "env ANNULUS_NODE='$target/debug/annulus-node' python3 '$here/suites.py' run $suite"
+  done
 fi
 
 # Locks exclude and limits are exact while nodes are killed and the ring grows and shrinks.
