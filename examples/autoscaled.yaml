@@ -1,6 +1,6 @@
-# Three to nine nodes, as the load needs. The autoscaler needs the metrics server of your Kubernetes.
+# Three to nine nodes, depending on the load. The autoscaler needs the Kubernetes metrics server.
 #   kubectl apply -f examples/autoscaled.yaml
-# There is no spec.replicas: a new cluster begins with three nodes, and applying this again leaves their number to the autoscaler.
+# spec.replicas is omitted: a new cluster starts with three nodes, and reapplying this does not override the autoscaler.
 apiVersion: annulus.dev/v1alpha1
 kind: KeyValueCluster
 metadata:
@@ -9,7 +9,7 @@ spec:
   storage:
     size: 20Gi
   resources:
-    # Utilization is measured against this request, so it has to be what a node really gets.
+    # Utilization is measured against this request, so it must match the CPU that a node actually gets.
     requests:
       cpu: "2"
       memory: 2Gi

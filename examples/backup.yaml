@@ -1,4 +1,4 @@
-# A cluster that is backed up every night, and the Secret with which the backups reach their bucket.
+# A cluster that is backed up every night, and the Secret with the credentials for the bucket.
 apiVersion: annulus.dev/v1alpha1
 kind: KeyValueCluster
 metadata:
@@ -12,7 +12,7 @@ spec:
     secretName: backups
     schedule: "0 3 * * *" # in UTC
     keep: 14
-  # To begin with a backup, in a cluster of any size:
+  # To restore a backup into a new cluster of any size:
   # restore: {from: s3://backups/demo/latest, secretName: backups}
 ---
 apiVersion: v1
@@ -23,5 +23,5 @@ stringData:
   AWS_ACCESS_KEY_ID: change-me
   AWS_SECRET_ACCESS_KEY: change-me
   AWS_REGION: eu-central-1
-  # For another S3 than Amazon's:
+  # For S3-compatible storage other than Amazon's:
   # AWS_ENDPOINT: https://s3.example.com

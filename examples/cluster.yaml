@@ -1,8 +1,8 @@
-# Three nodes, each item kept on all three. A write is acknowledged when two of them have it on disk.
+# Three nodes, with each key stored on all three. A write is acknowledged when two of them have it on disk.
 #   kubectl apply -f examples/cluster.yaml
 #   kubectl wait kvc/demo --for=condition=Available --timeout=5m
 #   kubectl scale kvc/demo --replicas=5
-# Applications connect by what is in the Secret demo-user: REDIS_URL, or host, port, user and password.
+# Applications read their connection details from the Secret demo-user: REDIS_URL, or host, port, user and password.
 apiVersion: annulus.dev/v1alpha1
 kind: KeyValueCluster
 metadata:

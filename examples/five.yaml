@@ -1,4 +1,4 @@
-# Five nodes, each item kept on all five; reads and writes need three of them.
+# Five nodes, with each key stored on all five; reads and writes need three of them.
 apiVersion: annulus.dev/v1alpha1
 kind: KeyValueCluster
 metadata:

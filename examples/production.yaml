@@ -1,4 +1,4 @@
-# Six nodes over three zones, so that each of an item's three replicas is in a zone of its own.
+# Six nodes over three zones, so that each of a key's three replicas is in a different zone.
 apiVersion: annulus.dev/v1alpha1
 kind: KeyValueCluster
 metadata:
@@ -12,7 +12,7 @@ spec:
     sloppy: true
   storage:
     size: 100Gi
-    # storageClassName: fast   # the cluster's default class if absent
+    # storageClassName: fast   # the cluster's default class if unset
     onScaleIn: Retain
     onDelete: Retain
   zones:
@@ -45,6 +45,6 @@ spec:
     terminationGracePeriodSeconds: 60
   rebalance:
     maxBytesPerSecond: 52428800 # each node sends and receives 50 MiB/s at most to rebalance
-  # Only these may connect; all pods of this Kubernetes if absent.
+  # Only these peers may connect. If unset, all pods in the Kubernetes cluster may.
   # networkPolicyPeers:
   #   - namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: shop}}

@@ -1,7 +1,7 @@
-# A user of the cluster demo, with the keys and channels whose names begin with "shop:".
+# A user of the cluster demo, with access to the keys and channels that start with "shop:".
 #   kubectl apply -f examples/user.yaml
 #   kubectl wait kvuser/shop --for=condition=Ready --timeout=5m
-# Applications connect by what is in the Secret shop-kvuser: REDIS_URL, or host, port, user and password, and ca.crt for TLS.
+# Applications read their connection details from the Secret shop-kvuser: REDIS_URL, or host, port, user and password, and ca.crt for TLS.
 apiVersion: annulus.dev/v1alpha1
 kind: KeyValueUser
 metadata:

@@ -46,11 +46,11 @@ EOF
 
 (($#)) || set -- node operator
 for name; do
-  [[ -f $images/$name.tar ]] || die "there is no $images/$name.tar; make it by $folder/build.sh $name"
+  [[ -f $images/$name.tar ]] || die "$images/$name.tar does not exist; build it with $folder/build.sh $name"
 done
 case ${ANNULUS_TARGET:-local} in
   local) need_root && load_local "$@" ;;
   kind) load_kind "$@" ;;
   context) explain_foreign "$@" ;;
-  *) die "ANNULUS_TARGET=$ANNULUS_TARGET is none of local, kind, context" ;;
+  *) die "ANNULUS_TARGET=$ANNULUS_TARGET is not one of local, kind, context" ;;
 esac

@@ -24,7 +24,7 @@ die() {
 
 version=$(sed -n '/^\[workspace.package\]/,/^\[/s/^version = "\(.*\)"/\1/p' Cargo.toml)
 for place in 'Chart.yaml:version: ' 'Chart.yaml:appVersion: ' 'values.yaml:  tag: "'; do
-  grep -q "^${place#*:}$version" "charts/annulus/${place%%:*}" || die "charts/annulus/${place%%:*} is not for version $version"
+  grep -q "^${place#*:}$version" "charts/annulus/${place%%:*}" || die "charts/annulus/${place%%:*} does not match version $version"
 done
 case $(uname -m) in
   x86_64) arch=amd64 ;;

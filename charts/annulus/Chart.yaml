@@ -1,6 +1,6 @@
 apiVersion: v2
 name: annulus
-description: The Annulus operator, which runs peer-to-peer, always-writable key-value stores that speak Redis
+description: The Annulus operator, which runs leaderless, disk-backed, Redis-compatible key-value stores
 type: application
 version: 0.1.0
 appVersion: 0.1.0

@@ -4,45 +4,45 @@ image:
   tag: "0.1.0"
   pullPolicy: IfNotPresent
 
-# The image of nodes whose KeyValueCluster names none.
+# The default node image, for KeyValueClusters that do not set spec.image.
 nodeImage:
   repository: ghcr.io/annulus-dev/annulus-node
   tag: "0.1.0"
 
 imagePullSecrets: []
 
-# The user and group that operator and nodes run as. 0: Kubernetes chooses, which is what OpenShift needs and gets by itself.
+# The user and group ID that the operator and nodes run as. With 0, the platform assigns one; this is automatic on OpenShift.
 user: 65532
 
-# One operator acts at a time, by a lease; more replicas stand by.
+# Leader election keeps one operator active; additional replicas are standbys.
 replicas: 1
 
-# The only namespaces to look after, such as [shop, search]. Empty: all of them. With some, the operator gets a Role in each
+# Namespaces to watch, such as [shop, search]. If empty, all are watched. Otherwise, the operator gets a Role in each
 # instead of a ClusterRole.
 watchNamespaces: []
 
-# How often a cluster is looked at when nothing happens, in seconds.
+# Interval at which a cluster is reconciled even if nothing has changed, in seconds.
 resyncSeconds: 30
-# How long a node may take to answer the operator, in milliseconds.
+# Timeout for the operator's requests to nodes, in milliseconds.
 nodeTimeoutMs: 1500
-# A filter such as info or debug, and how lines are written: text or json.
+# The log filter, such as info or debug, and the log format: text or json.
 log:
   filter: info,kube_runtime=warn
   format: text
 
 crds:
-  # Install and upgrade the CRDs with the chart. They stay when the chart is uninstalled, and every cluster with them.
+  # Install and upgrade the CRDs with the chart. Uninstalling the chart keeps the CRDs and all clusters.
   install: true
 
 sidecar:
-  # Give pods with the label annulus.dev/store a container that offers the store on localhost. Needs Kubernetes 1.36, or the feature
-  # MutatingAdmissionPolicy; without it there is no policy. One release in a Kubernetes is enough.
+  # Inject a sidecar that serves the store on localhost into pods with the label annulus.dev/store. Needs Kubernetes 1.36, or the feature gate
+  # MutatingAdmissionPolicy; otherwise no policy is installed. One release per Kubernetes cluster is enough.
   label: true
-  # What the container asks for. Empty: requests of 10m and 32Mi, and a memory limit of 128Mi. In a namespace with a quota for limits.cpu,
-  # it needs a limit for that, too: {requests: {cpu: 10m, memory: 32Mi}, limits: {cpu: 500m, memory: 128Mi}}
+  # Resources of the sidecar. Default: requests of 10m and 32Mi, and a memory limit of 128Mi. In a namespace with a quota for limits.cpu,
+  # also set a CPU limit: {requests: {cpu: 10m, memory: 32Mi}, limits: {cpu: 500m, memory: 128Mi}}
   resources: {}
 
-# Needs the resources of the Prometheus operator (monitoring.coreos.com) in the cluster.
+# Needs the CRDs of the Prometheus operator (monitoring.coreos.com) in the cluster.
 monitoring:
   # Scrape the operator and all nodes.
   podMonitors: false
@@ -53,14 +53,14 @@ monitoring:
   interval: 30s
   # Labels that your Prometheus selects PodMonitors and PrometheusRules by.
   labels: {}
-  # Where you keep docs/troubleshooting.md, such as https://git.example.com/annulus/docs/troubleshooting.md: alerts link to their entries.
+  # URL of your copy of docs/troubleshooting.md, such as https://git.example.com/annulus/docs/troubleshooting.md. Alerts link to its entries.
   runbook: ""
 
 rbac:
   create: true
 serviceAccount:
   create: true
-  # Empty: named after the release.
+  # If empty, it is named after the release.
   name: ""
 
 resources:

@@ -4,27 +4,27 @@ alerts:
     expr: annulus_operator_available == 0
     for: 1m
     severity: critical
-    summary: "{{ $labels.namespace }}/{{ $labels.name }} cannot read or write some keys: too few of their replicas answer. Delete no volume claim. `kubectl annulus explain {{ $labels.name }} -n {{ $labels.namespace }}` names the nodes to bring back"
+    summary: "{{ $labels.namespace }}/{{ $labels.name }} cannot read or write some keys: too few of their replicas are reachable. Do not delete any PVC. `kubectl annulus explain {{ $labels.name }} -n {{ $labels.namespace }}` names the nodes to bring back"
   - alert: AnnulusDataLost
     expr: annulus_operator_waiting{reason="DataLost"} > 0
     for: 0m
     severity: critical
-    summary: "{{ $labels.namespace }}/{{ $labels.name }} has lost all copies of some data, and serves what is left. `kubectl annulus explain {{ $labels.name }} -n {{ $labels.namespace }}` names the backup to restore"
+    summary: "{{ $labels.namespace }}/{{ $labels.name }} has lost all replicas of some data, and is serving the rest. `kubectl annulus explain {{ $labels.name }} -n {{ $labels.namespace }}` names the backup to restore"
   - alert: AnnulusActionNeeded
     expr: annulus_operator_waiting{needs_help="true",reason!~"DataLost|DiskFull"} > 0
     for: 5m
     severity: warning
-    summary: "{{ $labels.namespace }}/{{ $labels.name }} needs a person: {{ $labels.reason }}. `kubectl annulus explain {{ $labels.name }} -n {{ $labels.namespace }}` says what to do"
+    summary: "{{ $labels.namespace }}/{{ $labels.name }} needs manual action: {{ $labels.reason }}. `kubectl annulus explain {{ $labels.name }} -n {{ $labels.namespace }}` says what to do"
   - alert: AnnulusNodeAway
     expr: annulus_operator_waiting{reason=~"NodeSilent|VolumeStranded"} > 0
     for: 10m
     severity: warning
-    summary: "{{ $labels.namespace }}/{{ $labels.name }}: a node is away. Clients go on unless AnnulusUnavailable fires too. Do not delete its volume claim. `kubectl annulus explain {{ $labels.name }} -n {{ $labels.namespace }}` names it"
+    summary: "{{ $labels.namespace }}/{{ $labels.name }}: a node is unreachable. Clients are still served unless AnnulusUnavailable also fires. Do not delete its PVC. `kubectl annulus explain {{ $labels.name }} -n {{ $labels.namespace }}` names it"
   - alert: AnnulusDiskFilling
     expr: annulus_disk_free_bytes / annulus_disk_total_bytes < 0.15
     for: 10m
     severity: warning
-    summary: "{{ $labels.namespace }}/{{ $labels.pod }} has {{ $value | humanizePercentage }} of its disk left"
+    summary: "{{ $labels.namespace }}/{{ $labels.pod }} has {{ $value | humanizePercentage }} of its disk free"
   - alert: AnnulusDiskFull
     expr: increase(annulus_commits_refused_total[5m]) > 0
     for: 1m
@@ -41,7 +41,7 @@ alerts:
         / sum by (namespace, name) (rate(annulus_request_duration_seconds_count[5m])) > 0.01
     for: 5m
     severity: warning
-    summary: "{{ $labels.namespace }}/{{ $labels.name }}: {{ $value | humanizePercentage }} of all requests fail"
+    summary: "{{ $labels.namespace }}/{{ $labels.name }}: {{ $value | humanizePercentage }} of all requests are failing"
   - alert: AnnulusBackupFailed
     expr: annulus_operator_backup_failure_timestamp_seconds > annulus_operator_backup_success_timestamp_seconds
     for: 1m
@@ -51,12 +51,12 @@ alerts:
     expr: time() - annulus_operator_backup_due_timestamp_seconds > 3 * 3600
     for: 5m
     severity: critical
-    summary: "{{ $labels.namespace }}/{{ $labels.name }}: the next backup was due {{ $value | humanizeDuration }} ago, and none is complete since"
+    summary: "{{ $labels.namespace }}/{{ $labels.name }}: the next backup was due {{ $value | humanizeDuration }} ago, and none has completed since"
   - alert: AnnulusFollowerOld
     expr: time() - annulus_operator_restore_up_to_timestamp_seconds > 2 * 3600
     for: 5m
     severity: warning
-    summary: "{{ $labels.namespace }}/{{ $labels.name }} follows another cluster, and what it holds is {{ $value | humanizeDuration }} old. `kubectl annulus explain {{ $labels.name }} -n {{ $labels.namespace }}` says why"
+    summary: "{{ $labels.namespace }}/{{ $labels.name }} is a standby, and its data is {{ $value | humanizeDuration }} old. `kubectl annulus explain {{ $labels.name }} -n {{ $labels.namespace }}` says why"
   - alert: AnnulusRebalanceStuck
     expr: |-
       max by (namespace, name) (max_over_time(annulus_operator_rebalance_partitions_left[30m]))
@@ -69,9 +69,9 @@ alerts:
     expr: rate(annulus_operator_reconcile_errors_total[5m]) / rate(annulus_operator_reconciles_total[5m]) > 0.99
     for: 10m
     severity: warning
-    summary: "{{ $labels.namespace }}/{{ $labels.name }} is not looked after: every round of the operator fails, and the status may be out of date"
+    summary: "{{ $labels.namespace }}/{{ $labels.name }} is not being managed: every reconcile fails, and the status may be out of date"
   - alert: AnnulusOperatorDown
     expr: absent(annulus_operator_leader == 1)
     for: 5m
     severity: warning
-    summary: No Annulus operator is running. Reads and writes go on; nothing is scaled, replaced or restarted
+    summary: No Annulus operator is running. Reads and writes continue; nothing is scaled, replaced or restarted
