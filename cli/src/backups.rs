@@ -34,12 +34,14 @@ pub async fn list(
     let done = carry_out(source, cluster, &command).await?;
     let pods: Api<Pod> = Api::namespaced(source.client().clone(), source.namespace());
     let of_job = format!("batch.kubernetes.io/job-name={}", text(&done, "job"));
-    let found =
-        pods.list(&ListParams::default().labels(&of_job)).await.context("reading the pod with the list")?;
+    let found = pods
+        .list(&ListParams::default().labels(&of_job))
+        .await
+        .context("reading the pod that lists the backups")?;
     let succeeded =
         |pod: &&Pod| pod.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Succeeded");
     let pod = found.items.iter().find(succeeded).and_then(|pod| pod.metadata.name.as_deref());
-    let pod = pod.context("the pod with the list is gone; try again")?;
+    let pod = pod.context("the pod that listed the backups no longer exists; try again")?;
     let log = pods.logs(pod, &LogParams::default()).await.context("reading the list from the pod's log")?;
     Ok(table(&log))
 }
@@ -64,7 +66,7 @@ pub async fn restore(
         _ => String::new(),
     };
     let (kept, skipped) =
-        (others("kept", "were there and stay as they are"), others("skipped", "could not be restored"));
+        (others("kept", "already existed and were left unchanged"), others("skipped", "could not be restored"));
     // Print the name of the backup that `latest` resolved to.
     let name = Some(text(&done, "name")).filter(|name| !name.is_empty()).unwrap_or_else(|| from.to_owned());
     Ok(format!("restored from {name}: {}{kept}{skipped}", amounts(&done)))
@@ -75,11 +77,11 @@ async fn carry_out(source: &Source, cluster: &str, command: &Value) -> anyhow::R
     let resource = source.resource(cluster).await?;
     ensure!(
         resource.data["spec"]["paused"] != true,
-        "kvc/{cluster} is paused, so the operator does nothing; remove spec.paused first"
+        "kvc/{cluster} is paused, so the operator will not act; remove spec.paused first"
     );
     if let Some(job) = under_way(&resource) {
         let delete = source.with_context(&format!("kubectl delete --namespace {} {job}", source.namespace()));
-        bail!("{job} of an earlier request is under way; wait for its end, or give it up with {delete}");
+        bail!("{job} of an earlier request is still running; wait for it to finish, or cancel it with {delete}");
     }
     let id = format!("{:x}", SystemTime::now().duration_since(UNIX_EPOCH)?.as_nanos());
     source.annotate(cluster, REQUEST, &json!({"id": id, "command": command}).to_string()).await?;
@@ -90,10 +92,10 @@ async fn carry_out(source: &Source, cluster: &str, command: &Value) -> anyhow::R
         let request = &resource.data["status"]["request"];
         if request["id"] != id.as_str() {
             let replaced = request_id(&resource).is_some_and(|now| now != id);
-            ensure!(!replaced, "another request has taken the place of this one; see kubectl get jobs");
+            ensure!(!replaced, "another request has replaced this one; see kubectl get jobs");
             ensure!(
                 asked.elapsed() < TAKEN_UP_WITHIN,
-                "the operator has not taken the request up within {} s; check that it runs, and that its version knows backups",
+                "the operator did not start the request within {} s; check that it is running, and that its version supports backups",
                 TAKEN_UP_WITHIN.as_secs()
             );
             continue;
@@ -158,7 +160,7 @@ fn table(log: &str) -> String {
             |name: &str| backup[name].as_u64().map_or_else(|| "-".to_owned(), |number| number.to_string());
         let (name, finished) = (text(backup, "name"), text(backup, "finishedAt"));
         let notes =
-            [("afterLoss", "  after a loss"), ("ofFuture", "  dated in the future, and not taken for the latest")];
+            [("afterLoss", "  after data loss"), ("ofFuture", "  timestamp in the future; not used as latest")];
         let notes: String =
             notes.into_iter().filter(|(mark, _)| backup[mark] == true).map(|(_, note)| note).collect();
         let _ = write!(table, "\n{name:<32} {finished:<24} {:>12} {:>16}{notes}", number("keys"), number("bytes"));

@@ -110,7 +110,7 @@ impl Source {
         let secret = api.get(&name).await.with_context(|| {
             format!("reading secret/{name}; a cluster whose users are declared in spec.auth has none")
         })?;
-        let url = secret.data.and_then(|mut data| data.remove("REDIS_URL")).context("it holds no REDIS_URL")?;
+        let url = secret.data.and_then(|mut data| data.remove("REDIS_URL")).context("it has no REDIS_URL")?;
         Ok(String::from_utf8(url.0)?)
     }
 

@@ -19,7 +19,7 @@ pub fn explain(resource: &DynamicObject, ring: Option<&Ring>, told: &[ClusterEve
     let mut text = format!("{name} is {phase}: {}.", meaning(phase));
     if resource.metadata.generation != status["observedGeneration"].as_i64() {
         text.push_str(
-            "\nThe operator has not processed the latest spec yet. If this lasts, check that the operator runs.",
+            "\nThe operator has not processed the latest spec yet. If this persists, check that it is running.",
         );
     }
     wishes(&mut text, spec, status, ring);
@@ -29,7 +29,7 @@ pub fn explain(resource: &DynamicObject, ring: Option<&Ring>, told: &[ClusterEve
     jobs(&mut text, status);
     let waits: Vec<&str> = status["waiting"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
     if !waits.is_empty() {
-        text.push_str("\n\nIt waits for:");
+        text.push_str("\n\nWaiting for:");
         for reason in waits {
             let _ = write!(text, "\n  - {reason}");
         }
@@ -52,7 +52,7 @@ pub fn explain(resource: &DynamicObject, ring: Option<&Ring>, told: &[ClusterEve
         }
     }
     if !told.is_empty() {
-        text.push_str("\n\nLately:");
+        text.push_str("\n\nRecent events:");
         for ClusterEvent { at, kind, reason, message } in told.iter().rev().take(EVENTS_MAX).rev() {
             // Truncate to whole seconds.
             let at = at.split_once('.').map_or_else(|| at.clone(), |(at, _)| format!("{at}Z"));
@@ -65,19 +65,19 @@ pub fn explain(resource: &DynamicObject, ring: Option<&Ring>, told: &[ClusterEve
 /// Returns the description of a phase.
 fn meaning(phase: &str) -> &'static str {
     match phase {
-        "Running" => "everything is as the spec says",
-        "Creating" => "its first nodes start, and its ring is made once they have all answered",
-        "Updating" => "pods or objects are being made as the spec says; data does not move",
-        "Restoring" => "a backup is being restored, and the Service lets clients in after that",
+        "Running" => "the cluster matches the spec",
+        "Creating" => "its first nodes are starting; the ring is created once all of them respond",
+        "Updating" => "pods or objects are being updated to match the spec; no data is moving",
+        "Restoring" => "a backup is being restored; the Service accepts clients afterwards",
         "Following" => {
-            "it holds what another cluster had a while ago, and lets clients in once spec.restore.follow is removed"
+            "it is a standby that lags behind its primary, and accepts clients once spec.restore.follow is removed"
         }
-        "Rebalancing" => "data moves to where the ring wants it, while reads and writes go on",
+        "Rebalancing" => "data is moving between nodes; reads and writes continue",
         "Degraded" => {
-            "a node does not answer, a part of the spec is refused, or an administrator has to act; reads and writes go on where enough replicas answer"
+            "a node is unreachable, part of the spec was rejected, or manual action is needed; reads and writes continue for keys with enough reachable replicas"
         }
-        "Paused" => "spec.paused is set: the operator watches and changes nothing",
-        _ => "the operator has not begun with it",
+        "Paused" => "spec.paused is set: the operator observes the cluster but changes nothing",
+        _ => "the operator has not reconciled it yet",
     }
 }
 
@@ -85,7 +85,7 @@ fn wishes(text: &mut String, spec: &Value, status: &Value, ring: Option<&Ring>) 
     let replicas = spec["replicas"].as_i64().unwrap_or(3);
     let n = spec["replicationFactor"].as_i64();
     let ready = status["readyReplicas"].as_i64().unwrap_or(0);
-    let _ = write!(text, "\nWanted: {}", counted(replicas, "node"));
+    let _ = write!(text, "\nDesired: {}", counted(replicas, "node"));
     if let Some(n) = n {
         let _ = write!(text, ", and {} of each key", counted(n, "replica"));
     }
@@ -121,15 +121,15 @@ fn jobs(text: &mut String, status: &Value) {
         false => {
             let after_loss = if done["afterLoss"] == true { ", after data was lost" } else { "" };
             let name = done["name"].as_str().unwrap_or("?");
-            write!(text, "\nLast backup: {name}, done at {}{after_loss}.", at(done))
+            write!(text, "\nLast backup: {name}, completed at {}{after_loss}.", at(done))
         }
     };
     if !backup["running"].is_null() {
-        let _ = write!(text, "\nBackup under way: {}.", backups::progress(&backup["running"]));
+        let _ = write!(text, "\nBackup in progress: {}.", backups::progress(&backup["running"]));
     }
     // Kubernetes timestamps (RFC 3339 in UTC) sort lexicographically.
     if at(failed) > at(done) {
-        let _ = write!(text, "\nThe backup after it failed: {}", failed["message"].as_str().unwrap_or_default());
+        let _ = write!(text, "\nA later backup failed: {}", failed["message"].as_str().unwrap_or_default());
     }
 }
 
@@ -152,15 +152,15 @@ fn members(text: &mut String, ring: &Ring) {
     for member in &ring.members {
         let (fills, retires) = moving.get(&member.index).copied().unwrap_or_default();
         let state = match member.state {
-            MemberState::Joining => "joins",
-            MemberState::Active => "stays",
-            MemberState::Leaving => "leaves",
+            MemberState::Joining => "is joining",
+            MemberState::Active => "is active",
+            MemberState::Leaving => "is leaving",
         };
         if member.state != MemberState::Active || fills + retires > 0 {
             let holds = ring.listed(member.index);
             let _ = write!(
                 text,
-                "\n  {} {state}: holds {holds} partitions, of which {fills} come to it and {retires} go from it now",
+                "\n  {} {state}: stores {holds} partitions, with {fills} moving in and {retires} moving out",
                 member.name
             );
         }
@@ -187,7 +187,7 @@ mod tests {
             "phase": "Degraded", "observedGeneration": 4, "readyReplicas": 1, "waiting": ["demo-1 has not answered"],
             "conditions": [
                 {"type": "Available", "status": "True", "message": "every partition has its quorums"},
-                {"type": "Degraded", "status": "True", "message": "demo-1 does not answer"},
+                {"type": "Degraded", "status": "True", "message": "demo-1 is not responding"},
                 {"type": "Progressing", "status": "False", "reason": "Settled", "message": "nothing to do"},
             ],
         });
@@ -198,10 +198,10 @@ mod tests {
             message: format!("number {number}"),
         };
         let text = explain(&resource(status), None, &(0..10).map(told).collect::<Vec<_>>());
-        assert!(text.starts_with("demo is Degraded: a node does not answer"), "{text}");
-        assert!(text.contains("Wanted: 2 nodes, and 3 replicas of each key. Ready: 1 node;"), "{text}");
-        assert!(text.contains("It waits for:\n  - demo-1 has not answered"), "{text}");
-        assert!(text.contains("Degraded: demo-1 does not answer"), "{text}");
+        assert!(text.starts_with("demo is Degraded: a node is unreachable"), "{text}");
+        assert!(text.contains("Desired: 2 nodes, and 3 replicas of each key. Ready: 1 node;"), "{text}");
+        assert!(text.contains("Waiting for:\n  - demo-1 has not answered"), "{text}");
+        assert!(text.contains("Degraded: demo-1 is not responding"), "{text}");
         assert!(!text.contains("every partition has its quorums") && !text.contains("nothing to do"), "{text}");
         assert!(text.contains("\n  10:09Z  Normal  Scaled: number 9"), "{text}");
         assert!(text.contains("number 2") && text.ends_with("number 9") && !text.contains("number 1"), "{text}");
@@ -234,7 +234,7 @@ mod tests {
         };
         let text = of("2026-01-06T03:01:00Z");
         assert!(
-            text.contains("Last backup: monday, done at 2026-01-05") && text.contains("no such bucket"),
+            text.contains("Last backup: monday, completed at 2026-01-05") && text.contains("no such bucket"),
             "{text}"
         );
         assert!(!of("2026-01-04T03:01:00Z").contains("no such bucket"));

@@ -11,11 +11,11 @@ const GIVE_UP: &str = "annulus.dev/give-up";
 /// Confirms the data loss that the cluster reports.
 pub async fn confirm(source: &Source, cluster: &str) -> anyhow::Result<String> {
     let resource = source.resource(cluster).await?;
-    let named = named(&resource).with_context(|| format!("kvc/{cluster} says of no data that it is lost"))?;
+    let named = named(&resource).with_context(|| format!("kvc/{cluster} reports no data loss"))?;
     source.annotate(cluster, GIVE_UP, &named).await?;
     let nodes = resource.data["status"]["lostData"]["nodes"].as_array().into_iter().flatten();
     let nodes: Vec<&str> = nodes.filter_map(Value::as_str).collect();
-    Ok(format!("confirmed that the data which {} alone had is lost", nodes.join(", ")))
+    Ok(format!("confirmed the loss of the data that was stored only on {}", nodes.join(", ")))
 }
 
 /// Returns the new value of the annotation: its current entries plus the lost incarnations. Returns `None` if no data is lost.

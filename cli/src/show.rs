@@ -41,7 +41,7 @@ pub fn status(resource: &DynamicObject) -> String {
         let _ = write!(text, "\nopen: {}", plain(&open["message"]));
     }
     for waiting in status["waiting"].as_array().into_iter().flatten() {
-        let _ = write!(text, "\nwaits: {}", plain(waiting));
+        let _ = write!(text, "\nwaiting: {}", plain(waiting));
     }
     text
 }
@@ -101,10 +101,10 @@ pub fn moves(ring: &Ring) -> String {
 
 /// Formats the placement of a key.
 pub fn whereabouts(ring: Ring, key: &str) -> anyhow::Result<String> {
-    let view = RingView::new(ring).context("the ring document is damaged")?;
+    let view = RingView::new(ring).context("the ring document is corrupt")?;
     let token = view.token(key.as_bytes());
     let partition = view.partition(token);
-    let placement = view.placement(partition).context("the ring document is damaged")?;
+    let placement = view.placement(partition).context("the ring document is corrupt")?;
     let mut text = format!(
         "slot {}, token {:#018x}, partition {partition}\npreference list: {}",
         token::slot(key.as_bytes()),
@@ -159,6 +159,6 @@ mod tests {
         assert!(text.contains("3 -> 5 nodes: 12 partitions left, 50 of 100 bytes moved"), "{text}");
         assert!(text.contains("[####################....................]"), "{text}");
         assert!(text.contains("\nopen: everyone may do everything\n"), "{text}");
-        assert!(text.ends_with("waits: demo-4 copies 12 partitions"), "{text}");
+        assert!(text.ends_with("waiting: demo-4 copies 12 partitions"), "{text}");
     }
 }
