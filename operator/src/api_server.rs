@@ -34,7 +34,7 @@ impl<T> Object for T where
 
 /// A request timed out. If it was a write, it may still have been applied.
 #[derive(Debug, thiserror::Error)]
-#[error("the API server did not answer within {} s", .0.as_secs_f64())]
+#[error("the API server did not respond within {} s", .0.as_secs_f64())]
 struct Unanswered(Duration);
 
 /// The time of the last successful response from the API server. Clones share the value.
@@ -130,7 +130,7 @@ where
 pub fn explain(error: &kube::Error) -> String {
     if let kube::Error::Api(status) = error {
         return match status.message.is_empty() {
-            true => format!("the API server answered {} {}", status.code, status.reason),
+            true => format!("the API server returned {} {}", status.code, status.reason),
             false => status.message.clone(),
         };
     }
@@ -167,7 +167,7 @@ mod tests {
         let client = client(Config::new(url.parse().unwrap()), Duration::from_millis(50), &last_answer).unwrap();
         let pods: Api<Pod> = Api::namespaced(client, "default");
         let error = pods.get("demo-0").await.unwrap_err();
-        assert_eq!(explain(&error), "the API server did not answer within 0.05 s");
+        assert_eq!(explain(&error), "the API server did not respond within 0.05 s");
         assert!(last_answer.age() >= Duration::from_millis(50));
         last_answer.missing_for(Duration::from_millis(60)).await;
         assert!(last_answer.age() >= Duration::from_millis(60));
@@ -178,6 +178,6 @@ mod tests {
         let status = Status::failure("pods \"demo-0\" is forbidden", "Forbidden").with_code(403);
         assert_eq!(explain(&kube::Error::Api(status.boxed())), "pods \"demo-0\" is forbidden");
         let silent = Status::failure("", "Timeout").with_code(504);
-        assert_eq!(explain(&kube::Error::Api(silent.boxed())), "the API server answered 504 Timeout");
+        assert_eq!(explain(&kube::Error::Api(silent.boxed())), "the API server returned 504 Timeout");
     }
 }

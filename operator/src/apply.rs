@@ -69,7 +69,7 @@ pub enum ApplyError {
     ForeignClaims(#[from] ForeignClaims),
     /// The keys in a Secret are invalid. Nothing was changed.
     #[error(
-        "the keys in Secret {secret} cannot be used: {source}; restore it from a backup, or delete it to have new ones made"
+        "the keys in Secret {secret} cannot be used: {source}; restore it from a backup, or delete it to generate new keys"
     )]
     Credentials {
         /// Name of the Secret.
@@ -79,12 +79,12 @@ pub enum ApplyError {
     },
     /// Pods of an earlier cluster with the same name still use that cluster's keys. Nothing was changed.
     #[error(
-        "pods of an earlier cluster of this name still run; they are ended, and this one goes on with their volumes"
+        "pods of an earlier cluster with this name are still running; they are being stopped, and this cluster will adopt their volumes"
     )]
     Predecessor,
     /// The API server does not serve cert-manager's `Certificate` resource.
     #[error(
-        "spec.tls.issuerRef needs cert-manager, which is not installed; install it, or name a Secret in spec.tls.secretName. Until then clients are shown the cluster's own certificate"
+        "spec.tls.issuerRef needs cert-manager, which is not installed; install it, or name a Secret in spec.tls.secretName. Until then, nodes present the cluster's own certificate to clients"
     )]
     NoCertManager,
     /// The ring could not be signed. Nothing was changed.
@@ -99,7 +99,7 @@ pub enum ApplyError {
         why: NotYet,
     },
     /// An object changed between planning and the final check. Nothing was changed.
-    #[error("{0} was changed by someone else")]
+    #[error("{0} was modified concurrently")]
     Changed(&'static str),
 }
 
@@ -180,7 +180,7 @@ impl ActionExecutor<'_> {
             let volume = observed.volumes.iter().find(|volume| volume.name == name);
             let is_own = volume.is_some_and(|volume| desired.owns(observed.ring(), volume));
             if let Some(patch) = ownership::claim_patch(self.cluster, workload, &claim.metadata, is_own) {
-                self.patch::<PersistentVolumeClaim>(&name, &patch, "the owners").await?;
+                self.patch::<PersistentVolumeClaim>(&name, &patch, "owner references").await?;
             }
         }
         Ok(())
@@ -217,13 +217,12 @@ impl ActionExecutor<'_> {
                 // Any change to the `StatefulSet` makes its controller retry.
                 let now = Timestamp::now().to_string();
                 let patch = serde_json::json!({"metadata": {"annotations": {build::RETRIED: now}}});
-                self.patch::<StatefulSet>(&self.cluster.name_any(), &patch, "to have it try again").await?;
+                self.patch::<StatefulSet>(&self.cluster.name_any(), &patch, "retry annotation").await?;
             }
             Action::KeepClaims { uid } => {
                 let policy = serde_json::json!({"whenDeleted": "Retain"});
                 let patch = serde_json::json!({"metadata": {"uid": uid}, "spec": {"persistentVolumeClaimRetentionPolicy": policy}});
-                self.patch::<StatefulSet>(&self.cluster.name_any(), &patch, "what becomes of its volume claims")
-                    .await?;
+                self.patch::<StatefulSet>(&self.cluster.name_any(), &patch, "PVC retention policy").await?;
             }
             Action::DeleteWorkload { uid } => self.delete::<StatefulSet>(&self.cluster.name_any(), uid).await?,
             Action::CreateRing(ring)
@@ -244,7 +243,7 @@ impl ActionExecutor<'_> {
             Action::LabelPod { name, uid } => {
                 let labels = build::selector(&self.cluster.name_any());
                 let patch = serde_json::json!({"metadata": {"uid": uid, "labels": labels}});
-                self.patch::<Pod>(name, &patch, "the labels").await?;
+                self.patch::<Pod>(name, &patch, "labels").await?;
             }
             Action::RestartPod { name, uid } => self.delete::<Pod>(name, uid).await?,
         }
@@ -297,7 +296,7 @@ impl ActionExecutor<'_> {
         let unlabelled = found.iter().filter(|claim| !ownership::has_labels(self.cluster, claim));
         for name in unlabelled.filter_map(|claim| claim.name.as_ref()) {
             let patch = serde_json::json!({"metadata": {"labels": build::selector(&self.cluster.name_any())}});
-            self.patch::<PersistentVolumeClaim>(name, &patch, "the labels").await?;
+            self.patch::<PersistentVolumeClaim>(name, &patch, "labels").await?;
         }
         Ok(())
     }
@@ -409,7 +408,7 @@ impl ActionExecutor<'_> {
         store(&api, &secret).await.map_err(|source| ApplyError::Write { what: what(), source })
     }
 
-    /// Updates what `spec.auth.secretTemplate` adds to the Secret of the cluster's user.
+    /// Applies `spec.auth.secretTemplate` to the default user's Secret.
     async fn apply_secret_template(&self, name: &str) -> Result<(), ApplyError> {
         let (api, what) = (self.api::<Secret>(), || format!("Secret {name}"));
         let found = api.get(name).await.map_err(|source| ApplyError::Read { what: what(), source })?;
@@ -460,7 +459,7 @@ impl ActionExecutor<'_> {
         let size = if is_automatic { quantity::of_bytes(bytes) } else { size.clone() };
         let patch = serde_json::json!({"spec": {"resources": {"requests": {"storage": size}}}});
         let mut applied = Applied::default();
-        unless_refused(self.patch::<PersistentVolumeClaim>(name, &patch, "the size").await, &mut applied.refused)?;
+        unless_refused(self.patch::<PersistentVolumeClaim>(name, &patch, "size").await, &mut applied.refused)?;
         for refusal in applied.refused.iter_mut().filter(|_| is_automatic) {
             refusal.why = refusal.why.replace("spec.storage.size", "spec.storage.maxSize");
         }

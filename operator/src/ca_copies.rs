@@ -26,7 +26,7 @@ pub async fn publish(client: &Client, cluster: &KeyValueCluster, original: &Conf
     for namespace in namespaces(&String::from_utf8_lossy(&users.0), &own) {
         if let Err(error) = copy(client, cluster, original, &namespace).await {
             let cluster = cluster.name_any();
-            tracing::warn!(%error, cluster, namespace, "cannot copy the certificate for applications there");
+            tracing::warn!(%error, cluster, namespace, "cannot copy the CA certificate to an application's namespace");
         }
     }
 }

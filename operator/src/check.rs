@@ -9,13 +9,13 @@ use std::collections::BTreeSet;
 #[derive(Debug, thiserror::Error)]
 pub enum CheckError {
     /// The CRD is not installed.
-    #[error("the API server does not serve {0}; apply the CRD, as `annulus-operator crd` prints it")]
+    #[error("the API server does not serve {0}; apply the CRDs that `annulus-operator crd` prints")]
     NotServed(String),
     /// The account lacks permission to list clusters.
-    #[error("KeyValueClusters may not be listed; grant the service account the chart's ClusterRole: {0}")]
+    #[error("not authorized to list KeyValueClusters; grant the service account the chart's ClusterRole: {0}")]
     Forbidden(String),
     /// The API server did not respond.
-    #[error("the API server did not answer: {0}")]
+    #[error("the API server did not respond: {0}")]
     Api(#[from] kube::Error),
 }
 

@@ -189,7 +189,7 @@ impl Operator {
         rounds
             .for_each(|round| async {
                 match round {
-                    Ok((cluster, _)) => tracing::trace!(%cluster, "round done"),
+                    Ok((cluster, _)) => tracing::trace!(%cluster, "reconcile completed"),
                     // The cluster was deleted while its reconciliation was queued.
                     Err(controller::Error::ObjectNotFound(cluster)) => {
                         tracing::debug!(%cluster, "gone");
@@ -197,9 +197,9 @@ impl Operator {
                         self.metrics.forget(&ClusterLabels { namespace: namespace.unwrap_or_default(), name });
                     }
                     Err(controller::Error::ReconcilerFailed(error, cluster)) => {
-                        tracing::warn!(%cluster, %error, "round failed");
+                        tracing::warn!(%cluster, %error, "reconcile failed");
                     }
-                    Err(error) => tracing::warn!(%error, "watching failed"),
+                    Err(error) => tracing::warn!(%error, "watch failed"),
                 }
             })
             .await;
@@ -443,7 +443,7 @@ fn recent_stable_objects(operator: &Operator, cluster: &KeyValueCluster) -> Opti
 fn fill_in_times(operator: &Operator, cluster: &KeyValueCluster, seen: &mut Seen) {
     let template = cluster.spec.auth.as_ref().and_then(|auth| auth.secret_template.clone());
     let (published, refreshed) = operator.remember(cluster, |memory| {
-        // The Secret has no fingerprint by which a change would be noticed.
+        // The Secret has no fingerprint, so a template change must be detected here.
         if memory.secret_template != template {
             (memory.secret_template, memory.refreshed) = (template, None);
         }
@@ -484,13 +484,13 @@ async fn note(
     if let Some(editor) = &applied.put_back {
         let name = cluster.name_any();
         let note = format!(
-            "somebody ({editor}) changed the pod template of StatefulSet {name}; it was put back. To change the pods, edit spec.podTemplate, spec.resources or spec.image of kvc/{name}"
+            "the pod template of StatefulSet {name} was edited by {editor}; the edit was reverted. To change the pods, edit spec.podTemplate, spec.resources or spec.image of kvc/{name}"
         );
         operator.tell(cluster, &events::warning("StatefulSetPutBack", note)).await;
     }
     for (object, editor) in seen.edited.iter().filter(|_| all_written) {
         let note = format!(
-            "somebody ({editor}) changed {object}, which the operator keeps as kvc/{} says; it was put back",
+            "{object} was edited by {editor}, but the operator manages it for kvc/{}; the edit was reverted",
             cluster.name_any()
         );
         operator.tell(cluster, &events::warning("ObjectPutBack", note)).await;

@@ -98,7 +98,7 @@ pub async fn ensure(
         let users = found.as_ref().and_then(|found| found.data.as_ref()?.get(build::USERS_KEY).cloned());
         let secret = build::peers_secret(cluster, &members.bundle, members.trusted_since, keys, users);
         keeper.write(found.as_ref(), secret).await?;
-        tracing::info!(cluster = name, "nodes get new credentials");
+        tracing::info!(cluster = name, "issuing new credentials to the nodes");
     }
 
     let wanted = build::ca_config_map(cluster, &members.bundle);

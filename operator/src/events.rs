@@ -20,14 +20,16 @@ pub fn of_action(action: &Action, observed: &Observed, cluster: &str) -> Vec<Eve
                 .collect()
         }
         Action::ScaleWorkload { replicas, why, .. } => vec![match why {
-            Scaling::Grow => normal("Scaling", format!("the StatefulSet gets {replicas} pods")),
+            Scaling::Grow => normal("Scaling", format!("scaling the StatefulSet to {replicas} pods")),
             Scaling::PutBack { found } => put_back(cluster, *found, *replicas),
             Scaling::Shrink { proofs, .. } => {
                 let pods: Vec<&str> = proofs.iter().map(annulus_planner::Proof::pod).collect();
                 let note = match pods.as_slice() {
-                    [] => format!("pods beyond the first {replicas} are not members of the ring and are removed"),
-                    [pod] => format!("{pod} has handed over all its data and is removed"),
-                    pods => format!("{} have handed over all their data and are removed", pods.join(", ")),
+                    [] => format!(
+                        "pods beyond the first {replicas} are not members of the ring and are being removed"
+                    ),
+                    [pod] => format!("{pod} has handed over all its data and is being removed"),
+                    pods => format!("{} have handed over all their data and are being removed", pods.join(", ")),
                 };
                 normal("ScaleInProven", note)
             }
@@ -35,7 +37,7 @@ pub fn of_action(action: &Action, observed: &Observed, cluster: &str) -> Vec<Eve
         Action::KeepClaims { .. } | Action::RetryPods => Vec::new(),
         Action::DeleteWorkload { .. } => {
             let note = format!(
-                "an earlier KeyValueCluster {cluster} has left its StatefulSet, which is removed with its pods; this one goes on with the volumes"
+                "deleting the StatefulSet and pods left by an earlier KeyValueCluster {cluster}; this cluster will adopt the volumes"
             );
             vec![normal("PredecessorRemoved", note)]
         }
@@ -53,26 +55,26 @@ pub fn of_action(action: &Action, observed: &Observed, cluster: &str) -> Vec<Eve
         Action::AdoptRing { ring, from } => vec![adopted(cluster, ring, *from, observed)],
         Action::PublishRing { ring, change } => published(ring, change.retargeted, observed),
         Action::DeleteVolume { name, .. } => {
-            vec![normal("VolumeDeleted", format!("volume claim {name} of a node scaled in was deleted"))]
+            vec![normal("VolumeDeleted", format!("PVC {name} was deleted after scale-in"))]
         }
         Action::ReplaceVolume { volume, pod, why, .. } => {
             let note = format!(
-                "volume claim {volume} was given up: {why}; {pod} is recreated and filled from the other replicas"
+                "PVC {volume} was abandoned: {why}; {pod} will be recreated and rebuilt from the other replicas"
             );
             vec![warning("NodeReplaced", note)]
         }
         Action::GrowVolume { name, bytes } => {
             let size = crate::quantity::of_bytes(*bytes);
-            vec![normal("VolumeGrown", format!("volume claim {name} is being enlarged to {size}"))]
+            vec![normal("VolumeGrown", format!("PVC {name} is being expanded to {size}"))]
         }
         Action::LabelPod { name, .. } => {
             let note = format!(
-                "somebody took labels of the cluster from pod {name}; they are back, so that it is found again"
+                "the cluster's labels were removed from pod {name}; they were restored so that selectors match it again"
             );
             vec![warning("PodLabelsPutBack", note)]
         }
         Action::RestartPod { name, .. } => {
-            vec![normal("RolloutStep", format!("{name} restarts with the current pod template"))]
+            vec![normal("RolloutStep", format!("restarting {name} with the current pod template"))]
         }
     }
 }
@@ -80,7 +82,7 @@ pub fn of_action(action: &Action, observed: &Observed, cluster: &str) -> Vec<Eve
 /// Returns the Events for backups and restores that finished between two reports.
 #[must_use]
 pub fn of_jobs(before: &JobReport, after: &JobReport) -> Vec<Event> {
-    let said = |job: &JobStatus| job.message.clone().unwrap_or_else(|| "it gave no reason".to_owned());
+    let said = |job: &JobStatus| job.message.clone().unwrap_or_else(|| "no reason was reported".to_owned());
     let backup = |report: &JobReport| report.backup.clone().unwrap_or_default();
     let (earlier, backup) = (backup(before), backup(after));
     let mut events = Vec::new();
@@ -99,7 +101,7 @@ pub fn of_jobs(before: &JobReport, after: &JobReport) -> Vec<Event> {
         match job.phase {
             JobPhase::Succeeded => {
                 let (keys, skipped) = (job.keys.unwrap_or(0), job.skipped.unwrap_or(0));
-                let note = format!("{from} is restored: {keys} keys, and {skipped} that could not be");
+                let note = format!("{from} is restored: {keys} keys; {skipped} could not be restored");
                 events.push(normal("RestoreCompleted", note));
             }
             JobPhase::Failed => {
@@ -115,7 +117,7 @@ fn adopted(cluster: &str, ring: &Ring, from: Uuid, observed: &Observed) -> Event
     let kept = |pod: &&Pod| pod.standby().is_some_and(|standby| standby.belongs_to(ring));
     let pods: Vec<&str> = observed.pods.iter().filter(kept).map(|pod| pod.name.as_str()).collect();
     let note = format!(
-        "the volumes of {} hold the data of an earlier KeyValueCluster {cluster} (UID {from}); this one goes on with it, from ring epoch {}",
+        "the volumes of {} contain the data of an earlier KeyValueCluster {cluster} (UID {from}); this cluster adopts it, from ring epoch {}",
         pods.join(", "),
         ring.epoch
     );
@@ -131,7 +133,7 @@ fn published(ring: &Ring, retargeted: bool, observed: &Observed) -> Vec<Event> {
         return vec![normal("RebalanceStarted", note)];
     }
     if ring.target.is_none() && before.is_some_and(|before| before.target.is_some()) {
-        let note = format!("{} members hold {} partitions", meant(ring), ring.partitions.len());
+        let note = format!("{} members store {} partitions", meant(ring), ring.partitions.len());
         return vec![normal("RebalanceFinished", note)];
     }
     Vec::new()
@@ -141,7 +143,7 @@ fn put_back(cluster: &str, found: u32, replicas: u32) -> Event {
     warning(
         "StatefulSetScaledBack",
         format!(
-            "somebody scaled the StatefulSet to {found}; it is back at {replicas}. To scale, use: kubectl scale kvc/{cluster} --replicas=…"
+            "the StatefulSet was scaled to {found} directly; it was reverted to {replicas}. To scale, use: kubectl scale kvc/{cluster} --replicas=…"
         ),
     )
 }

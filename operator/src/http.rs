@@ -87,8 +87,8 @@ async fn metrics(State(pages): State<Pages>) -> Response {
 
 async fn ready(State(pages): State<Pages>) -> Response {
     let why = match pages.last_answer.age() {
-        _ if !pages.ready.load(Ordering::Relaxed) => "the API server has not answered yet\n".to_owned(),
-        age if age > UNANSWERED_MAX => format!("the API server has not answered for {} s\n", age.as_secs()),
+        _ if !pages.ready.load(Ordering::Relaxed) => "the API server has not responded yet\n".to_owned(),
+        age if age > UNANSWERED_MAX => format!("the API server has not responded for {} s\n", age.as_secs()),
         _ => return "ready\n".into_response(),
     };
     (StatusCode::SERVICE_UNAVAILABLE, why).into_response()

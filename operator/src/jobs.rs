@@ -40,7 +40,7 @@ pub struct JobPlan {
     pub cron_job: Option<CronJob>,
     /// Whether to delete a `CronJob` that the spec no longer requires.
     pub remove_cron_job: bool,
-    /// The `NetworkPolicy` of the Jobs' pods, if it is due to be written. `Some(None)`: it is not wanted.
+    /// The `NetworkPolicy` of the Jobs' pods, if it is due to be written. `Some(None)`: it should not exist.
     pub network_policy: Option<Option<NetworkPolicy>>,
     /// Jobs to create.
     pub create: Vec<Job>,
@@ -251,7 +251,7 @@ fn backup(cluster: &KeyValueCluster, asked: &Asked, seen: &SeenJobs, now: Timest
 /// Returns the status of the restore in the spec before its Job exists.
 fn begun(cluster: &KeyValueCluster) -> Option<RestoreStatus> {
     let from = cluster.spec.restore.as_ref()?.from.clone();
-    let message = Some("it begins once the cluster has a ring".to_owned());
+    let message = Some("it starts once the cluster has a ring".to_owned());
     let job = JobStatus { message, ..JobStatus::default() };
     Some(RestoreStatus { from, clients_wait: build::clients_wait(cluster), job, ..RestoreStatus::default() })
 }
@@ -264,12 +264,12 @@ fn given_up(cluster: &KeyValueCluster, job: &SeenJob) -> Option<&'static str> {
     }
     if job.is_lost {
         return Some(
-            "the host of its pod does not answer, so its Job is removed, and the next backup is made in a folder of its own",
+            "the host of its pod is unreachable, so its Job is deleted, and the next backup will use a separate directory",
         );
     }
     let would_hide_loss = job.task == "backup" && cluster.lost_data().is_some() && !job.knows_loss;
     would_hide_loss.then_some(
-        "data was lost while it was made, so it would pass for a whole backup. The next one is marked, and the latest stays the one before",
+        "data was lost while it ran, so it could be mistaken for a complete backup. The next backup will be marked, and latest still refers to the previous one",
     )
 }
 
@@ -289,9 +289,8 @@ fn restore(cluster: &KeyValueCluster, asked: &Asked, seen: &SeenJobs) -> Option<
     let name = asked.name(Purpose::Restore);
     let found = seen.jobs.iter().find(|job| Some(&job.name) == name.as_ref());
     let waiting = || {
-        let message = earlier_restore(asked, seen).map(|job| {
-            format!("it begins once the pod of the earlier restore has ended, which Job {job} had made")
-        });
+        let message = earlier_restore(asked, seen)
+            .map(|job| format!("it starts once the pod of the earlier restore (Job {job}) has terminated"));
         let message = message.or_else(|| begun.job.message.clone());
         JobStatus { message, ..JobStatus::default() }
     };
@@ -301,7 +300,7 @@ fn restore(cluster: &KeyValueCluster, asked: &Asked, seen: &SeenJobs) -> Option<
     let is_reachable = found.and_then(|found| found.is_reachable).filter(|_| follows);
     if is_reachable == Some(false) {
         job.message.get_or_insert_with(|| {
-            format!("the operator cannot read its progress on port {PROGRESS_PORT} of its pod; if this lasts, check the network policies")
+            format!("the operator cannot read its progress on port {PROGRESS_PORT} of its pod; if this persists, check the network policies")
         });
     }
     let unobserved = is_reachable.map_or(before.unobserved, |is_reachable| !is_reachable);
@@ -320,14 +319,14 @@ fn given_up_restore(before: RestoreStatus, earlier: Option<&String>) -> Option<R
         _ if before.may_have_followed() => JobStatus {
             phase: JobPhase::Failed,
             message: Some(
-                "spec.restore was removed while the cluster followed another one; put it back without follow, so that the newest backup is completed"
+                "spec.restore was removed while the cluster was a standby; add it back without follow, to finish restoring the newest backup"
                     .to_owned(),
             ),
             ..JobStatus::default()
         },
         Some(job) => JobStatus {
             message: Some(format!(
-                "nobody asks for it any more, and clients are let in once the pod of Job {job} has ended"
+                "it was cancelled; clients are accepted once the pod of Job {job} has terminated"
             )),
             ..JobStatus::default()
         },
@@ -356,7 +355,7 @@ fn request(cluster: &KeyValueCluster, asked: &Asked, seen: &SeenJobs, now: Times
         (_, Some(known)) if known.job.phase.is_final() => Some(known),
         (Some(found), _) => Some(RequestStatus { id: request.id, job: told(cluster, found, now) }),
         (None, Some(_)) => {
-            let job = JobStatus { job: name, ..failed("its Job was deleted before it was done".to_owned()) };
+            let job = JobStatus { job: name, ..failed("its Job was deleted before it finished".to_owned()) };
             Some(RequestStatus { id: request.id, job })
         }
         // The Job was not created, because the cluster is paused or the API server rejected it.

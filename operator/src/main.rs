@@ -126,7 +126,7 @@ async fn operate(run: Run) -> anyhow::Result<()> {
     log(run.log_format);
     let stopped = signalled()?;
 
-    let config = Config::infer().await.context("cannot tell how to reach the API server")?;
+    let config = Config::infer().await.context("cannot determine how to reach the API server")?;
     let pages = Pages::default();
     let client = api_server::client(config.clone(), REQUEST_TIMEOUT, &LastAnswer::default());
     let client = client.context("cannot connect to the API server")?;
@@ -152,7 +152,7 @@ async fn version(client: &Client) -> Info {
     loop {
         match client.apiserver_version().await {
             Ok(version) => return version,
-            Err(error) => tracing::warn!(error = explain(&error), "the API server does not answer"),
+            Err(error) => tracing::warn!(error = explain(&error), "the API server is not responding"),
         }
         tokio::time::sleep(VERSION_PAUSE).await;
     }
@@ -200,7 +200,7 @@ async fn act(
     }
     leadership.release().await;
     if lost {
-        anyhow::bail!("the lease is lost or cannot be had; exiting to restart");
+        anyhow::bail!("the lease was lost or cannot be acquired; exiting to restart");
     }
     Ok(())
 }

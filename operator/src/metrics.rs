@@ -74,12 +74,12 @@ impl Default for Metrics {
             reasons: Mutex::default(),
             leader: Gauge::default(),
         };
-        registry.register("reconciles", "Rounds of reconciliation", metrics.reconciles.clone());
-        registry.register("reconcile_errors", "Rounds that ended with an error", metrics.errors.clone());
-        registry.register("reconcile_duration_seconds", "Time a round took", metrics.duration.clone());
+        registry.register("reconciles", "Reconciles", metrics.reconciles.clone());
+        registry.register("reconcile_errors", "Reconciles that failed", metrics.errors.clone());
+        registry.register("reconcile_duration_seconds", "Duration of a reconcile", metrics.duration.clone());
         registry.register("ring_epoch", "Epoch of the published ring", metrics.epoch.clone());
         registry.register("ready_replicas", "Pods that are ready", metrics.ready.clone());
-        let help = "0 while too few replicas of some keys answer for reads and writes, otherwise 1";
+        let help = "0 while some keys have too few reachable replicas for reads and writes, otherwise 1";
         registry.register("available", help, metrics.available.clone());
         let left = metrics.partitions_left.clone();
         registry.register("rebalance_partitions_left", "Partitions that have yet to move", left);
@@ -88,22 +88,22 @@ impl Default for Metrics {
         for (name, help, family) in [
             (
                 "backup_success_timestamp_seconds",
-                "When the last complete backup was done; 0: there is none",
+                "Time of the last successful backup; 0 if there is none",
                 &metrics.backup_success,
             ),
             (
                 "backup_failure_timestamp_seconds",
-                "When the last backup failed; 0: none has",
+                "Time of the last failed backup; 0 if there is none",
                 &metrics.backup_failure,
             ),
             (
                 "backup_due_timestamp_seconds",
-                "When the schedule asks for the first backup after the last complete one",
+                "Scheduled time of the first backup after the last successful one",
                 &metrics.backup_due,
             ),
             (
                 "restore_up_to_timestamp_seconds",
-                "A cluster that follows another one holds what was acknowledged there before this time",
+                "Recovery point of a standby: it contains all writes that the primary acknowledged before this time",
                 &metrics.restore_up_to,
             ),
         ] {
@@ -111,7 +111,7 @@ impl Default for Metrics {
         }
         registry.register(
             "waiting",
-            "Things that wait, by reason, and whether a person has to act",
+            "Items that the operator is waiting for, by reason and by whether manual action is needed",
             metrics.waiting.clone(),
         );
         registry.register("leader", "1 while this operator holds the lease", metrics.leader.clone());

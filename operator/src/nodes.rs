@@ -73,7 +73,7 @@ pub fn is_issued_by(cluster: &str, authority: &Authority, bundle: &Bundle, now: 
 #[derive(Debug, thiserror::Error)]
 pub enum NodeError {
     /// The connection failed.
-    #[error("no connection to {address}: {source}")]
+    #[error("cannot connect to {address}: {source}")]
     Connect {
         /// Address of the node.
         address: SocketAddr,
@@ -81,7 +81,7 @@ pub enum NodeError {
         source: tonic::transport::Error,
     },
     /// The node returned an error.
-    #[error("{address} answered {}: {}", .status.code(), .status.message())]
+    #[error("{address} returned {}: {}", .status.code(), .status.message())]
     Refused {
         /// Address of the node.
         address: SocketAddr,
@@ -89,7 +89,7 @@ pub enum NodeError {
         status: Box<tonic::Status>,
     },
     /// The request timed out.
-    #[error("no answer within {} ms", .0.as_millis())]
+    #[error("no response within {} ms", .0.as_millis())]
     Timeout(Duration),
     /// The operator has no credentials for the cluster.
     #[error("the operator has no credentials for this cluster")]

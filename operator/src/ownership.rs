@@ -29,18 +29,18 @@ pub struct Foreign {
 
 fn advice(kind: &str, leaves: bool) -> &'static str {
     match (leaves, kind) {
-        (true, _) => "Kubernetes removes it with that cluster, and this one is made then",
+        (true, _) => "Kubernetes will delete it with that cluster, and this cluster will then be created",
         (false, "StatefulSet") => {
-            "it was left as it is. Delete it if nobody needs it, but first set its persistentVolumeClaimRetentionPolicy to Retain, or the volumes go with it; or choose another name for the cluster"
+            "it was left unchanged. Delete it if it is unused, but first set its persistentVolumeClaimRetentionPolicy to Retain, or its volumes are deleted too; or choose another name for the cluster"
         }
-        (false, _) => "it was left as it is. Delete it if nobody needs it, or choose another name for the cluster",
+        (false, _) => "it was left unchanged. Delete it if it is unused, or choose another name for the cluster",
     }
 }
 
 /// PVCs that have names that the cluster needs, but hold unrelated data.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the cluster needs the names of volume claims that are not its own: {}. They were left as they are, since they may hold the only copy of their data. Choose another name for the cluster",
+    "the cluster needs the names of PVCs that it does not own: {}. They were left unchanged, since they may contain the only copy of their data. Choose another name for the cluster",
     listed(.0)
 )]
 pub struct ForeignClaims(pub Vec<Foreign>);
@@ -217,7 +217,7 @@ fn whose(object: &ObjectMeta) -> String {
     if let Some(uid) = label(object, CLUSTER_UID) {
         let name = label(object, CLUSTER)
             .map_or("another KeyValueCluster".to_owned(), |name| format!("KeyValueCluster {name}"));
-        return format!("holds data of {name} (UID {uid})");
+        return format!("contains data of {name} (UID {uid})");
     }
     let release = object.annotations.as_ref().and_then(|annotations| annotations.get("meta.helm.sh/release-name"));
     if let Some(release) = release {
@@ -315,7 +315,10 @@ mod tests {
     fn owner_of_a_foreign_object_is_described() {
         for (fields, expected) in [
             (json!({"ownerReferences": [owner("Deployment", "7", true)]}), "belongs to Deployment demo (UID 7)"),
-            (json!({"labels": {"annulus.dev/cluster-uid": "7"}}), "holds data of another KeyValueCluster (UID 7)"),
+            (
+                json!({"labels": {"annulus.dev/cluster-uid": "7"}}),
+                "contains data of another KeyValueCluster (UID 7)",
+            ),
             (json!({"annotations": {"meta.helm.sh/release-name": "web"}}), "belongs to the Helm release web"),
             (json!({"managedFields": [{"manager": "kubectl"}]}), "has no owner and was written by kubectl"),
             (json!({}), "has no owner"),

@@ -6,7 +6,7 @@ pub fn bytes(text: &str) -> Option<u128> {
     parse(text, 1)
 }
 
-/// A size as a quantity, in the largest binary unit that divides it.
+/// Formats a size as a quantity, in the largest binary unit that divides it.
 #[must_use]
 pub fn of_bytes(bytes: u128) -> String {
     let mut units = [("Ti", 40), ("Gi", 30), ("Mi", 20)].into_iter();

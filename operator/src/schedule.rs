@@ -13,7 +13,7 @@ const WEEKDAYS: &str = "sunmontuewedthufrisat";
 /// An invalid cron schedule.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "it has to have five fields, minute, hour, day of the month, month and day of the week, such as \"0 3 * * *\"; {0:?} is none"
+    "expected five fields (minute, hour, day of month, month, day of week), such as \"0 3 * * *\"; {0:?} is not valid"
 )]
 pub struct ScheduleError(String);
 

@@ -31,7 +31,7 @@ pub async fn current(client: &Client, cluster: &KeyValueCluster, peers: Option<&
         }
         Err(error) => {
             let cluster = cluster.name_any();
-            tracing::warn!(%error, cluster, "the API server tells no keys for tokens; nodes keep those that they have");
+            tracing::warn!(%error, cluster, "the API server returned no keys for verifying tokens; nodes keep their current keys");
             peers.and_then(of).cloned()
         }
     }

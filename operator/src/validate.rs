@@ -46,7 +46,7 @@ pub enum Invalid {
     Uid(String),
     /// The name is not valid for pods and Services.
     #[error(
-        "metadata.name {0:?} must have at most {NAME_LENGTH_MAX} characters, begin with a letter and hold only lowercase letters, digits and '-'; make the resource under another name"
+        "metadata.name {0:?} must have at most {NAME_LENGTH_MAX} characters, start with a letter and contain only lowercase letters, digits and '-'; create the resource with another name"
     )]
     Name(String),
     /// A number is out of range.
@@ -94,14 +94,14 @@ pub enum Invalid {
     Size(String),
     /// The volumes of a new cluster would be too small to write to.
     #[error(
-        "spec.storage.size is {0}, and a node needs at least 512Mi: it keeps some room free for its own work; raise it"
+        "spec.storage.size is {0}, but a node needs at least 512Mi, because it reserves some space for internal use; raise it"
     )]
     SizeTooSmall(String),
     /// The nodes of a new cluster would run out of memory.
     #[error("spec.resources.limits.memory is {0}, and a node needs at least 256Mi; raise the limit, or remove it")]
     MemoryTooSmall(String),
     /// A resource quantity is malformed.
-    #[error("{field} must be an amount such as 500m, 2 or 4Gi, and is {value}")]
+    #[error("{field} must be a quantity such as 500m, 2 or 4Gi, and is {value}")]
     Quantity {
         /// Path of the field.
         field: String,
@@ -115,7 +115,7 @@ pub enum Invalid {
     EvictionLevel,
     /// `spec.replaceAfter` is malformed or too short.
     #[error(
-        "spec.replaceAfter must be a length of time of at least {REPLACE_AFTER_SECONDS_MIN} s, such as 30m, and is {0:?}"
+        "spec.replaceAfter must be a duration of at least {REPLACE_AFTER_SECONDS_MIN} s, such as 30m, and is {0:?}"
     )]
     ReplaceAfter(String),
     /// A sidecar or init container has the same name as another container.
@@ -126,17 +126,17 @@ pub enum Invalid {
     Env(String),
     /// A live migration or standby mode is requested for a cluster that already accepts clients.
     #[error(
-        "spec.restore.from: clients use the cluster already, and {0} would take the place of what they write; copy it into a new cluster"
+        "spec.restore.from: clients already use the cluster, and {0} would overwrite their writes; copy it into a new cluster"
     )]
     CopyTooLate(String),
     /// `onlyMissing` is set for a live migration, which always copies all keys.
     #[error(
-        "spec.restore.onlyMissing is for backups, and {0} is a server that runs, of which everything is copied; remove onlyMissing"
+        "spec.restore.onlyMissing applies only to backups, but {0} is a live server, which is always copied in full; remove onlyMissing"
     )]
     CopyOnlyMissing(String),
     /// `follow` is set together with `onlyMissing`, or for a source that is not a backup directory.
     #[error(
-        "spec.restore.follow is for a folder of backups, of which everything is restored, and not for {0}; name one in spec.restore.from, and remove onlyMissing"
+        "spec.restore.follow requires a backup directory and restores all keys, so it cannot be used with {0}; set spec.restore.from to a directory, and remove onlyMissing"
     )]
     Follow(String),
     /// A backup location is invalid.
@@ -157,15 +157,15 @@ pub enum Invalid {
     },
     /// The backup name is invalid.
     #[error(
-        "spec.backup.now is {0:?}: the name of a backup must begin with a letter or digit, hold only letters, digits, '.', '_' and '-', and not be 'latest' or end in '.rdb'"
+        "spec.backup.now is {0:?}: a backup name must start with a letter or digit, contain only letters, digits, '.', '_' and '-', and not be 'latest' or end in '.rdb'"
     )]
     BackupName(String),
     /// The operator was started without a default image, and the spec names none.
-    #[error("spec.image is absent and the operator has no default; set spec.image")]
+    #[error("spec.image is not set and the operator has no default; set spec.image")]
     NoImage,
     /// The API server rejects an object that was built from the spec. The existing object is kept, and the rest is still
     /// reconciled.
-    #[error("the API server refuses {0}")]
+    #[error("the API server rejects {0}")]
     Refused(String),
 }
 
@@ -250,7 +250,7 @@ fn eviction(cluster: &KeyValueCluster, volume_bytes: u128) -> Result<Option<Evic
     Ok(Some(Eviction { order, threshold_percent, volume_bytes }))
 }
 
-/// Checks that the ring can have the eviction policy of the spec. If not, everything else is still done.
+/// Checks that the data level supports the eviction policy. If not, the rest of the spec is still applied.
 ///
 /// # Errors
 /// [`Invalid::EvictionLevel`].

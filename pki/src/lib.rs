@@ -52,7 +52,7 @@ pub enum PkiError {
     #[error("the certificate names no role in cluster {0}")]
     NoRole(String),
     /// A certificate or a key could not be created, or a signing key could not be parsed.
-    #[error("making a certificate failed: {0}")]
+    #[error("creating a certificate failed: {0}")]
     Issue(#[from] rcgen::Error),
     /// The certificate is expired or not yet valid, does not match the key, or was issued by an untrusted CA.
     #[error("the certificate cannot be used: {0}")]

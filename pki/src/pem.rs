@@ -26,7 +26,7 @@ pub(crate) fn certificates(what: &'static str, text: &str) -> Result<Vec<Certifi
     let read: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
     let read = read.map_err(|error| unreadable(what, &error))?;
     match read.is_empty() {
-        true => Err(unreadable(what, &"it holds no certificate")),
+        true => Err(unreadable(what, &"it contains no certificate")),
         false => Ok(read),
     }
 }

@@ -64,10 +64,10 @@ impl RingKeys {
         let lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
         let keys = lines.map(|line| {
             let key = BASE64_STANDARD.decode(line).map_err(|error| unreadable(&error.to_string()))?;
-            if key.len() == PUBLIC_KEY_BYTES { Ok(key) } else { Err(unreadable("a line is no Ed25519 key")) }
+            if key.len() == PUBLIC_KEY_BYTES { Ok(key) } else { Err(unreadable("a line is not an Ed25519 key")) }
         });
         let keys: Vec<Vec<u8>> = keys.collect::<Result<_, _>>()?;
-        if keys.is_empty() { Err(unreadable("it holds no key")) } else { Ok(Self(keys)) }
+        if keys.is_empty() { Err(unreadable("it contains no key")) } else { Ok(Self(keys)) }
     }
 
     /// Returns whether the signature of the document is valid for any of the keys.

@@ -48,7 +48,7 @@ pub(super) fn renew(
     let mut next: Option<(&Volume, &Pod)> = None;
     for (volume, pod) in losing(desired, observed) {
         let obstacle = match next {
-            Some((_, first)) => Some(format!("{} has its data again", first.name)),
+            Some((_, first)) => Some(format!("{} has been rebuilt", first.name)),
             None => obstacle(observed, ring, gone, pod, vacated == Some(pod.ordinal)),
         };
         let Some(needs) = obstacle else {
@@ -60,7 +60,7 @@ pub(super) fn renew(
         let (volume, pod) = (volume.name.clone(), pod.name.clone());
         waiting.push(Reason::ClaimDeleted { volume, pod, needs, incarnation: silent });
     }
-    next.map(|(volume, pod)| give_up(volume, pod, "somebody deleted it while the pod ran".to_owned()))
+    next.map(|(volume, pod)| give_up(volume, pod, "it was deleted while the pod was running".to_owned()))
 }
 
 /// Returns the unmet precondition for this pod to lose its volume, as a clause for the status message.
@@ -71,7 +71,7 @@ fn obstacle(
     pod: &Pod,
     is_vacated: bool,
 ) -> Option<String> {
-    let Some(answer) = pod.answer() else { return Some(format!("{} answers", pod.name)) };
+    let Some(answer) = pod.answer() else { return Some(format!("{} responds", pod.name)) };
     // No data depends on a node that is not a member.
     let member = ring.member_by_incarnation(answer.incarnation)?;
     if is_vacated {

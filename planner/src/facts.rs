@@ -28,7 +28,7 @@ pub struct Desired {
     pub quorums: Quorums,
     /// Maximum rate, in bytes per second, at which each node sends copied data, and at which it receives it.
     pub copy_bytes_per_second: u64,
-    /// How nodes treat the writes of clients.
+    /// How nodes treat client writes.
     pub policy: Policy,
     /// Whether placement is zone-aware. If so, a node with an unknown zone may not join.
     pub zones: bool,
@@ -40,7 +40,7 @@ pub struct Desired {
     pub delete_on_scale_in: bool,
     /// Desired size of each volume, in bytes. 0 leaves the sizes unchanged.
     pub volume_bytes: u128,
-    /// The size up to which volumes are enlarged before they fill, in bytes; 0: they are not.
+    /// The size up to which volumes are enlarged before they fill, in bytes. 0 disables this.
     pub volume_bytes_max: u128,
     /// Whether data loss is recorded in the status before the ring changes, and reported until an administrator confirms it.
     pub notes_losses: bool,
@@ -331,7 +331,7 @@ impl Observed {
         self.volumes.iter().find(|volume| volume.ordinal == ordinal)
     }
 
-    /// The disk use of a pod's node, if it has answered.
+    /// The disk use of a pod's node, if it has responded.
     #[must_use]
     pub fn disk_use(&self, pod: &Pod) -> Option<DiskUse> {
         let status = &pod.answer()?.status;
@@ -392,7 +392,7 @@ impl Observed {
     }
 }
 
-/// How full the volume of a node is.
+/// The disk use of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskUse {
     /// Keys and values, before compression.

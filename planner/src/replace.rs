@@ -31,7 +31,7 @@ pub(super) fn replace(
         let (why, obstacle) = match (&volume.stranded, damaged) {
             // Spare a pod that Kubernetes reports as ready: it may have missed just one status request.
             _ if !pod.ready && members.iter().any(|member| observed.given_up.contains(&member.incarnation)) => {
-                ("it was given up by hand".to_owned(), None)
+                ("an administrator gave it up".to_owned(), None)
             }
             (_, Some(standby)) => (standby.why.clone(), not_yet(observed, ring, gone, &members, pod, standby)),
             (Some(why), None) => (why.clone(), out_of_reach(desired, observed, ring, &members, pod, volume, why)),
@@ -147,7 +147,9 @@ pub(super) fn needs(observed: &Observed, ring: &Ring, gone: &BTreeSet<Uuid>, dam
         ring.partitions.iter().filter(|placement| placement.names(damaged.index)).collect();
     let alone = held.iter().filter(|placement| placement.holders().len() < 2).count();
     if alone > 0 {
-        return Some(format!("another node holds its {alone} partitions, which none does"));
+        return Some(format!(
+            "another node has a replica of its {alone} partitions, which currently have no other"
+        ));
     }
     // All members must respond, because even one that stores none of these partitions may have hints for their replicas. A
     // terminating pod does not count, because it may lose its volume.
@@ -156,11 +158,11 @@ pub(super) fn needs(observed: &Observed, ring: &Ring, gone: &BTreeSet<Uuid>, dam
         pods.filter_map(Pod::answer).any(|answer| answer.incarnation == member.incarnation)
     };
     if let Some(silent) = others().find(|member| !is_gone(member) && !stays(member)) {
-        return Some(format!("{} answers", silent.name));
+        return Some(format!("{} responds", silent.name));
     }
     let holds = |member: &&Member| held.iter().any(|placement| placement.names(member.index));
     if let Some(lost) = others().filter(holds).find(|member| is_gone(member)) {
-        return Some(format!("the lost data of {} is copied anew", lost.name));
+        return Some(format!("the lost data of {} has been rebuilt", lost.name));
     }
     let fills = |member: &&Member| {
         held.iter().any(|placement| placement.names(member.index) && !placement.serves(member.index))

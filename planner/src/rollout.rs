@@ -58,7 +58,7 @@ fn obstacle(
     next: &Pod,
 ) -> Option<String> {
     if !settled {
-        return Some("a rebalance is under way".to_owned());
+        return Some("a rebalance is in progress".to_owned());
     }
     if workload.replicas != desired.replicas {
         return Some("the number of pods is changing".to_owned());
@@ -75,7 +75,7 @@ fn obstacle(
             continue;
         }
         let Some(answer) = pod.answer() else {
-            return Some(format!("{name} does not answer"));
+            return Some(format!("{name} is not responding"));
         };
         let status = &answer.status;
         if status.epoch != ring.epoch {
@@ -85,7 +85,7 @@ fn obstacle(
             return Some(format!("{name} cannot reach {} members", status.unreachable.len()));
         }
         if status.hints > 0 && !is_cut_off {
-            return Some(format!("{name} still owes {} hints", status.hints));
+            return Some(format!("{name} still has {} hints to deliver", status.hints));
         }
     }
     None

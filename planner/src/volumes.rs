@@ -4,8 +4,8 @@
 use super::{Action, Desired, Observed, Reason, Volume, Workload};
 use dynamo::ring::{MemberState, Ring};
 
-/// Volumes are enlarged by half when a node's files and this reserve take this share of one. The reserve matters for small volumes, of
-/// which a node keeps a large part free.
+/// Volumes grow by 50% when a node's files plus this reserve reach this fraction of its volume. The reserve matters for small
+/// volumes, where a node keeps a large fraction free.
 const RESERVE_BYTES: u64 = 256 << 20;
 const GROWTH_PERCENT: u64 = 75;
 /// Providers allocate whole gibibytes.

@@ -207,7 +207,7 @@ fn seat(
 fn silent(observed: &Observed, ordinal: u32, pod: String) -> Reason {
     if let Some(host) = observed.pod(ordinal).and_then(|pod| pod.silent_host.as_ref()) {
         let why = format!(
-            "its host {host} is silent, too; if that will not be back, run kubectl delete node {host}, and the node is made anew elsewhere"
+            "its host {host} is also unreachable; if the host will not return, run kubectl delete node {host} to recreate the node elsewhere"
         );
         return Reason::NoAnswer { pod, why };
     }

@@ -90,14 +90,14 @@ pub enum RequestError {
     #[error("{0}")]
     Unreadable(String),
     /// Neither the request nor the spec names a location.
-    #[error("the cluster has no spec.backup; set it, or name a place")]
+    #[error("the cluster has no spec.backup; set it, or specify a backup location")]
     NoPlace,
     /// The location is invalid.
     #[error(transparent)]
     Location(#[from] LocationError),
     /// The backup name is invalid.
     #[error(
-        "{0:?} cannot be the name of a backup: it must begin with a letter or digit, have at most 63 of letters, digits, '.', '_' and '-', and not be 'latest' or end in '.rdb'"
+        "{0:?} is not a valid backup name: it must start with a letter or digit, contain at most 63 letters, digits, '.', '_' and '-', and not be 'latest' or end in '.rdb'"
     )]
     Name(String),
 }

@@ -7,9 +7,9 @@ use k8s_openapi::api::core::v1::Secret;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// The annotation that lists what a template has added.
+/// The annotation that lists the entries that a template has added.
 const TEMPLATED: &str = "annulus.dev/templated";
-/// The keys that `$(KEY)` may name.
+/// The keys that `$(KEY)` may refer to.
 const VARIABLES: [&str; 5] = ["host", "port", "user", "password", "REDIS_URL"];
 
 /// The names that a template has added.
@@ -40,7 +40,7 @@ pub fn apply_template(secret: &mut Secret, template: Option<&SecretTemplate>) {
     replace(&mut secret.metadata.annotations, &before.annotations, annotations);
 }
 
-/// An empty map is absent, as the API server returns it.
+/// Removes and adds entries. An empty map becomes `None`, which is how the API server returns it.
 fn replace<T>(map: &mut Option<BTreeMap<String, T>>, removed: &[String], added: BTreeMap<String, T>) {
     let mut entries = map.take().unwrap_or_default();
     entries.retain(|name, _| !removed.contains(name));
@@ -48,7 +48,7 @@ fn replace<T>(map: &mut Option<BTreeMap<String, T>>, removed: &[String], added: 
     *map = (!entries.is_empty()).then_some(entries);
 }
 
-/// Replaces variables in one pass, so that a password which looks like one stays as it is.
+/// Replaces variables in one pass, so that a password that looks like a variable is not expanded.
 fn expand(template: &str, secret: &Secret) -> String {
     let read = |key: &str| Some(String::from_utf8_lossy(&secret.data.as_ref()?.get(key)?.0).into_owned());
     let value = |name: &str| match name {

@@ -57,7 +57,7 @@ pub async fn look_after_users(operator: &Operator) -> bool {
                 tracing::warn!(
                     error = explain(&error),
                     scope,
-                    "cannot list KeyValueUsers, which keep the rights that they have"
+                    "cannot list KeyValueUsers; their permissions remain unchanged"
                 );
                 unread.insert(scope.unwrap_or_default());
             }
@@ -79,11 +79,7 @@ pub async fn look_after_users(operator: &Operator) -> bool {
         rounds.push(async move {
             round.look_after(users.unwrap_or_default()).await.unwrap_or_else(|error| {
                 let cluster = cluster.name_any();
-                tracing::warn!(
-                    error = explain(&error),
-                    cluster,
-                    "cannot tell nodes of users; this is tried again"
-                );
+                tracing::warn!(error = explain(&error), cluster, "cannot send the users to the nodes; will retry");
                 Found { waits: true, ..Found::default() }
             })
         });

@@ -14,7 +14,7 @@ pub struct Backup {
     #[schemars(length(min = 1, max = 1024))]
     #[x_kube(
         validation = Rule::new("self.matches('^((s3|gs|az)://[A-Za-z0-9][-._A-Za-z0-9]+|pvc://[a-z0-9]([-.a-z0-9]*[a-z0-9])?)(/[^ ?#]*)?$') && !(self + '/').contains('/../')")
-            .message("spec.backup.to must be s3://BUCKET/FOLDER, gs://BUCKET/FOLDER, az://CONTAINER/FOLDER or pvc://CLAIM/FOLDER; the endpoint and credentials go into the Secret that spec.backup.secretName names")
+            .message("spec.backup.to must be s3://BUCKET/FOLDER, gs://BUCKET/FOLDER, az://CONTAINER/FOLDER or pvc://CLAIM/FOLDER; put the endpoint and credentials in the Secret named by spec.backup.secretName")
     )]
     pub to: String,
     /// Secret in the cluster's namespace with the object store's credentials and endpoint, such as `AWS_ACCESS_KEY_ID`,
@@ -29,7 +29,7 @@ pub struct Backup {
     #[schemars(length(min = 9, max = 256))]
     #[x_kube(
         validation = Rule::new("self.matches('^[-0-9A-Za-z*/,]+( +[-0-9A-Za-z*/,]+){4}$')")
-            .message("spec.backup.schedule must have the five fields of cron: minute, hour, day of the month, month and day of the week, such as '0 3 * * *' for every night at three, in UTC")
+            .message("spec.backup.schedule must have the five cron fields: minute, hour, day of month, month and day of week, such as '0 3 * * *' for daily at 03:00 UTC")
     )]
     pub schedule: Option<String>,
     /// Number of this cluster's most recent backups to retain. Older backups are deleted after a backup succeeds, unless they may
@@ -46,7 +46,7 @@ pub struct Backup {
     #[schemars(length(min = 1, max = 63))]
     #[x_kube(
         validation = Rule::new("self.matches('^[A-Za-z0-9][-._A-Za-z0-9]*$') && self != 'latest'")
-            .message("spec.backup.now is the name of a backup: it must begin with a letter or digit, hold only letters, digits, '.', '_' and '-', and not be 'latest'")
+            .message("spec.backup.now is a backup name: it must start with a letter or digit, contain only letters, digits, '.', '_' and '-', and not be 'latest'")
     )]
     pub now: Option<String>,
 }
@@ -56,7 +56,7 @@ pub struct Backup {
 #[serde(rename_all = "camelCase")]
 #[x_kube(
     validation = Rule::new("!has(self.follow) || !self.follow || !(has(self.onlyMissing) && self.onlyMissing) && !self.from.matches('^rediss?://|[.]rdb$')")
-        .message("spec.restore.follow is for a folder of backups, of which everything is restored; name one in spec.restore.from, and remove onlyMissing")
+        .message("spec.restore.follow requires a backup directory and restores all keys; set spec.restore.from to a directory, and remove onlyMissing")
 )]
 pub struct Restore {
     /// Source of the data: a backup directory, its `latest` alias, a single backup (`s3://BUCKET/FOLDER/NAME`), or a Redis
@@ -65,7 +65,7 @@ pub struct Restore {
     #[schemars(length(min = 1, max = 1024))]
     #[x_kube(
         validation = Rule::new("self.matches('^((s3|gs|az)://[A-Za-z0-9][-._A-Za-z0-9]+|pvc://[a-z0-9]([-.a-z0-9]*[a-z0-9])?)(/[^ ?#]*)?$|^rediss?://([^ :/?#@]+@)?[^ :/?#@]+(:[0-9]+)?$') && !(self + '/').contains('/../')")
-            .message("spec.restore.from must be a folder, a backup or a .rdb file at s3://BUCKET/…, gs://BUCKET/…, az://CONTAINER/… or pvc://CLAIM/…, or a server redis://HOST:PORT or rediss://HOST:PORT; the endpoint, credentials and password go into the Secret that spec.restore.secretName names")
+            .message("spec.restore.from must be a directory, a backup or a .rdb file at s3://BUCKET/…, gs://BUCKET/…, az://CONTAINER/… or pvc://CLAIM/…, or a server redis://HOST:PORT or rediss://HOST:PORT; put the endpoint, credentials and password in the Secret named by spec.restore.secretName")
     )]
     pub from: String,
     /// Secret in the cluster's namespace with the credentials and endpoint, in the same format as for `spec.backup.secretName`.
@@ -121,8 +121,8 @@ pub struct RestoreStatus {
     /// before this time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub up_to: Option<Time>,
-    /// Whether a pod has followed backups while the operator could not read its progress. The cluster may then hold newer backups than
-    /// `upTo` says, or parts of two.
+    /// Whether the standby's pod ran while the operator could not read its progress. The cluster may then contain newer backups than
+    /// `upTo` indicates, or parts of two.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unobserved: bool,
     /// Status of the restore Job.
@@ -131,7 +131,7 @@ pub struct RestoreStatus {
 }
 
 impl RestoreStatus {
-    /// Whether the cluster may have applied backups as a standby, so that it has to complete one before it serves.
+    /// Whether the cluster may have applied backups as a standby, in which case it must finish restoring one before serving.
     #[must_use]
     pub fn may_have_followed(&self) -> bool {
         self.up_to.is_some() || self.unobserved

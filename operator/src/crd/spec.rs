@@ -40,16 +40,16 @@ use std::collections::BTreeMap;
     printcolumn(name = "ETA", type_ = "string", json_path = ".status.rebalance.eta", priority = 1),
     printcolumn(name = "Blocked", type_ = "string", json_path = ".status.rebalance.blockedBy[0]", priority = 1),
     validation = Rule::new("size(self.metadata.name) <= 40")
-        .message("metadata.name must have at most 40 characters, for pods and their labels are named after it; choose a shorter name"),
+        .message("metadata.name must have at most 40 characters, because it is used in pod names and labels; choose a shorter name"),
     validation = Rule::new("self.metadata.name.matches('^[a-z]([-a-z0-9]*[a-z0-9])?$')")
-        .message("metadata.name must begin with a letter and hold only lowercase letters, digits and '-', for Services are named after it"),
+        .message("metadata.name must start with a letter and contain only lowercase letters, digits and '-', because Services are named after it"),
     validation = Rule::new("string(self.spec.storage.size) == string(oldSelf.spec.storage.size) || !has(oldSelf.status) || !has(oldSelf.status.volumeSize) || !isQuantity(string(self.spec.storage.size)) || quantity(string(self.spec.storage.size)).compareTo(quantity(oldSelf.status.volumeSize)) >= 0")
-        .message("spec.storage.size may not be less than what the volumes have, for they cannot shrink; keep the size, or make another cluster and copy the data")
+        .message("spec.storage.size must not be less than the current volume size, because volumes cannot shrink; keep the size, or create another cluster and copy the data")
 )]
 #[serde(rename_all = "camelCase")]
 #[x_kube(
     validation = Rule::new("self.replicas >= self.replicationFactor")
-        .message("spec.replicas must be at least spec.replicationFactor, for each item is kept on that many distinct nodes; raise replicas, or lower replicationFactor in the same change"),
+        .message("spec.replicas must be at least spec.replicationFactor, because each key is stored on that many distinct nodes; raise replicas, or lower replicationFactor in the same change"),
     validation = Rule::new("!has(self.consistency) || !has(self.consistency.read) || self.consistency.read <= self.replicationFactor")
         .message("spec.consistency.read must be at most spec.replicationFactor; lower it, or raise replicationFactor"),
     validation = Rule::new("!has(self.consistency) || !has(self.consistency.write) || self.consistency.write <= self.replicationFactor")
@@ -70,7 +70,7 @@ pub struct KeyValueClusterSpec {
         validation = Rule::new("self in [16, 32, 64, 128, 256, 512, 1024, 2048, 4096, 8192, 16384]")
             .message("spec.partitions must be a power of two from 16 to 16384, such as 1024"),
         validation = Rule::new("self >= oldSelf")
-            .message("spec.partitions may only be raised, for partitions are split and never merged; keep it, or make another cluster with fewer and copy the data")
+            .message("spec.partitions may only be raised, because partitions can be split but not merged; keep it, or create another cluster with fewer and copy the data")
     )]
     pub partitions: i32,
     /// Format level of the stored data. It is never lowered, and nodes of earlier releases cannot read a higher level than theirs. 2:
@@ -99,7 +99,7 @@ pub struct KeyValueClusterSpec {
     #[schemars(length(min = 2, max = 16))]
     #[x_kube(
         validation = Rule::new("self.matches('^([0-9]{1,6}[hms]){1,3}$') && duration(self) >= duration('10s')")
-            .message("spec.replaceAfter must be a length of time of at least 10s, such as 30m or 1h30m")
+            .message("spec.replaceAfter must be a duration of at least 10s, such as 30m or 1h30m")
     )]
     pub replace_after: Option<String>,
     /// Compute resources of the node container. Default: requests of 100m CPU and 256Mi memory, and no limits. An empty object
@@ -107,7 +107,7 @@ pub struct KeyValueClusterSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[x_kube(
         validation = Rule::new("!has(self.limits) || !('memory' in self.limits) || !isQuantity(string(self.limits['memory'])) || quantity(string(self.limits['memory'])).compareTo(quantity('256Mi')) >= 0")
-            .message("spec.resources.limits.memory must be at least 256Mi, which a node needs; raise the limit, or remove it")
+            .message("spec.resources.limits.memory must be at least 256Mi, the minimum for a node; raise the limit, or remove it")
     )]
     pub resources: Option<ResourceRequirements>,
     /// Settings of the client Service. By default, it is reachable only from inside Kubernetes.
@@ -190,7 +190,7 @@ pub struct Consistency {
 #[serde(rename_all = "camelCase")]
 #[x_kube(
     validation = Rule::new("has(self.storageClassName) == has(oldSelf.storageClassName) && (!has(self.storageClassName) || self.storageClassName == oldSelf.storageClassName)")
-        .message("spec.storage.storageClassName may not be changed, for volumes keep their class; make another cluster in the class you want and copy the data"),
+        .message("spec.storage.storageClassName may not be changed, because a volume's class is immutable; create another cluster with the new class and copy the data"),
     validation = Rule::new("!has(self.maxSize) || !isQuantity(string(self.size)) || isQuantity(string(self.maxSize)) && quantity(string(self.maxSize)).compareTo(quantity(string(self.size))) >= 0")
         .message("spec.storage.maxSize must be a size of at least spec.storage.size; raise it, or remove it")
 )]
@@ -201,11 +201,11 @@ pub struct Storage {
     #[schemars(with = "Quantity")]
     #[x_kube(
         validation = Rule::new("isQuantity(string(self)) && quantity(string(self)).compareTo(quantity('512Mi')) >= 0")
-            .message("spec.storage.size must be a size of at least 512Mi, such as 10Gi: a node keeps some room free for its own work")
+            .message("spec.storage.size must be a size of at least 512Mi, such as 10Gi: a node reserves some space for internal use")
     )]
     pub size: String,
-    /// Lets the operator enlarge all volumes up to this size, by half each time that one is about three quarters full. The storage class
-    /// has to allow expansion. `size` is not changed. Default: volumes grow only with `size`.
+    /// Lets the operator enlarge all volumes up to this size, by 50% whenever one is about three quarters full. The storage class
+    /// must allow expansion. `size` is not changed. Default: volumes grow only with `size`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_size: Option<Quantity>,
     /// Storage class of the volumes. If unset, the default class is used. Set it to an empty string to use manually provisioned
@@ -229,14 +229,14 @@ pub struct Eviction {
     /// `volatile-ttl` evicts only keys with an expiry, those that expire soonest first. `allkeys-lrm` evicts any key, the least recently
     /// modified first.
     pub policy: EvictionPolicy,
-    /// A node evicts while its live data takes more than this share of the space that it can fill. A higher share means more compaction.
+    /// A node evicts while its live data exceeds this percentage of its usable space. A higher value means more compaction.
     /// Default: 70.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 80))]
     pub threshold_percent: Option<i32>,
 }
 
-/// Which keys are evicted, by the names of `maxmemory-policy` in Redis.
+/// Which keys are evicted, named as in Redis's `maxmemory-policy`.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, PartialEq, Eq)]
 #[serde(rename_all = "kebab-case")]
 #[allow(missing_docs)]
@@ -306,7 +306,7 @@ pub struct UserNamespace {
     #[schemars(length(max = 256))]
     #[x_kube(
         validation = Rule::new(r"self.matches(r'^[^\s*?\[\]\\]*$')")
-            .message("spec.auth.namespaces[].keyPrefix must be what keys begin with, such as 'shop:', and no pattern; remove spaces, '*' and other signs of patterns")
+            .message("spec.auth.namespaces[].keyPrefix must be a literal prefix, such as 'shop:', not a pattern; remove spaces, '*' and other glob characters")
     )]
     pub key_prefix: String,
     /// The databases to which its users are limited, for applications that cannot prefix their keys. They may not run administrative
@@ -331,9 +331,9 @@ pub enum AuthMode {
 #[serde(rename_all = "camelCase")]
 #[x_kube(
     validation = Rule::new("!has(self.issuerRef) || !has(self.secretName)")
-        .message("spec.tls.issuerRef and spec.tls.secretName exclude each other, for clients are shown one certificate; remove one of them"),
+        .message("spec.tls.issuerRef and spec.tls.secretName are mutually exclusive, because nodes present one certificate to clients; remove one of them"),
     validation = Rule::new("!has(self.dnsNames) || has(self.issuerRef) || has(self.secretName)")
-        .message("spec.tls.dnsNames is about a certificate of your own; name it in spec.tls.secretName, or its issuer in spec.tls.issuerRef")
+        .message("spec.tls.dnsNames applies only to a custom certificate; set spec.tls.secretName or spec.tls.issuerRef")
 )]
 pub struct Tls {
     /// Whether clients must use TLS.

@@ -39,10 +39,10 @@ pub struct KeyValueClusterStatus {
     /// Size of the largest volume. `spec.storage.size` cannot be set below it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volume_size: Option<String>,
-    /// How full the fullest node's volume is, such as `43%`.
+    /// Disk use of the fullest volume, such as `43%`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk_use: Option<String>,
-    /// The disk use of each node, as it last reported it. Updated when a figure changes by 1% of the capacity, or by a quarter and 1 MiB.
+    /// The disk use of each node, as it last reported it. Updated when a value changes by 1% of the capacity, or by both 25% and 1 MiB.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub disks: Vec<NodeDisk>,
     /// The currently published ring.
@@ -126,9 +126,9 @@ pub struct NodeVolume {
 pub struct NodeDisk {
     /// Name of the node.
     pub node: String,
-    /// Its keys and values, before compression.
+    /// Size of its keys and values, before compression.
     pub live_bytes: i64,
-    /// Its files, including garbage and journals.
+    /// Size of its files, including garbage and journals.
     pub used_bytes: i64,
     /// The size of its volume, or of the file system if that is smaller.
     pub capacity_bytes: i64,

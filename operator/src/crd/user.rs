@@ -34,7 +34,7 @@ use std::collections::BTreeMap;
     printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp"),
     printcolumn(name = "Rules", type_ = "string", json_path = ".spec.rules", priority = 1),
     validation = Rule::new("size(self.metadata.name) <= 100")
-        .message("metadata.name must have at most 100 characters, for the Secret is named after it; choose a shorter name")
+        .message("metadata.name must have at most 100 characters, because the Secret is named after it; choose a shorter name")
 )]
 #[serde(rename_all = "camelCase")]
 pub struct KeyValueUserSpec {
@@ -45,7 +45,7 @@ pub struct KeyValueUserSpec {
     #[schemars(length(min = 1, max = 4096))]
     #[x_kube(
         validation = Rule::new(r"(self + ' ').matches(r'^\s*(([~&%+-]\S+|(?i:(all|reset)(keys|channels|dbs)|(all|no)commands|db=[0-9,]+))\s+)+$')")
-            .message("spec.rules must hold nothing but rules about keys, channels, databases and commands, such as '~shop:* &shop:* +@all -@dangerous'; remove others, for the operator sets the password")
+            .message("spec.rules must contain only rules for keys, channels, databases and commands, such as '~shop:* &shop:* +@all -@dangerous'; remove other rules, because the operator sets the password")
     )]
     pub rules: String,
     /// Takes the password from a Secret in the user's namespace, so that it can be the same in a standby cluster. Changes take effect
@@ -78,8 +78,8 @@ fn password() -> String {
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 #[serde(rename_all = "camelCase")]
 pub struct SecretTemplate {
-    /// More keys, such as `REDIS_PASSWORD: $(password)`. `$(KEY)` is replaced by one of the operator's keys: `host`, `port`, `user`,
-    /// `password` or `REDIS_URL`. `$(urlPassword)` is the password escaped for a URL. Other text stays as it is.
+    /// Additional keys, such as `REDIS_PASSWORD: $(password)`. `$(KEY)` is replaced by one of the operator's keys: `host`, `port`, `user`,
+    /// `password` or `REDIS_URL`. `$(urlPassword)` is the URL-encoded password. Other text is left unchanged.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[x_kube(
         validation = Rule::new("['host', 'port', 'user', 'password', 'REDIS_URL', 'ca.crt', 'acl'].all(key, !(key in self))")

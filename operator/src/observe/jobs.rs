@@ -45,7 +45,7 @@ pub struct SeenJob {
     pub knows_loss: bool,
     /// Whether the host of its pod is lost. The Job then never finishes, and blocks later backups.
     pub is_lost: bool,
-    /// Whether its pod has reported its progress just now. `None`: no pod runs.
+    /// Whether its pod reported its progress in this reconcile. `None` if no pod is running.
     pub is_reachable: Option<bool>,
 }
 

@@ -202,7 +202,7 @@ async fn read(client: &Client, cluster: &KeyValueCluster) -> Result<FoundObjects
         async { stateful_sets.get_opt(&name).await.map_err(failed("the StatefulSet")) },
         async { config_maps.get_opt(&ring_name).await.map_err(failed("the ring's ConfigMap")) },
         async { pods.list(&of_cluster).await.map_err(failed("pods")) },
-        async { claims.list(&of_cluster).await.map_err(failed("volume claims")) },
+        async { claims.list(&of_cluster).await.map_err(failed("PVCs")) },
     )?;
     Ok((stateful_set, config_map, pods.items, claims.items))
 }
@@ -288,7 +288,7 @@ fn stored(nodes: &GrpcNodes, cluster: &KeyValueCluster, config_map: Option<&Conf
             Ok(ring) if Some(ring.cluster) == uid => {
                 return StoredRing::Held { ring: Box::new(ring), resource_version };
             }
-            Ok(ring) => format!("it holds the ring of cluster {}", ring.cluster),
+            Ok(ring) => format!("it contains the ring of cluster {}", ring.cluster),
             Err(error) => error.to_string(),
         },
     };

@@ -121,7 +121,7 @@ fn why_silent(status: &PodStatus) -> String {
         let last_words =
             containers.filter_map(|container| container.last_state.as_ref()?.terminated.as_ref()).next_back();
         let last_words = last_words.and_then(|ended| ended.message.as_deref()).map(last_words_of);
-        return last_words.map_or(told.clone(), |words| format!("{told}; it ended with: {words}"));
+        return last_words.map_or(told.clone(), |words| format!("{told}; it exited with: {words}"));
     }
     let unmet = status.conditions.iter().flatten().find(|condition| condition.status == "False");
     match unmet.and_then(|condition| condition.message.as_ref()) {
@@ -185,7 +185,7 @@ pub(super) fn growing(claim: &PersistentVolumeClaim, size: &str) -> Option<Reaso
     let conditions = claim.status.iter().flat_map(|status| status.conditions.iter().flatten());
     let told: Vec<_> = conditions.filter_map(|condition| condition.message.clone()).collect();
     let why =
-        if told.is_empty() { "its storage class has yet to make it larger".to_owned() } else { told.join("; ") };
+        if told.is_empty() { "its storage class has not expanded it yet".to_owned() } else { told.join("; ") };
     Some(Reason::VolumeGrowing { volume: claim.name_any(), has: has.0.clone(), wanted: wanted.0.clone(), why })
 }
 

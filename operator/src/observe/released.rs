@@ -88,7 +88,7 @@ pub async fn unclaimed(client: &Client, cluster: &KeyValueCluster) -> Result<Unc
             Ok(Unclaimed::among(&cluster.namespace().unwrap_or_default(), &cluster.name_any(), found.items))
         }
         Err(error) if error.is_forbidden() => {
-            tracing::warn!(%error, "cannot look for volumes that are left of deleted claims");
+            tracing::warn!(%error, "cannot check for PersistentVolumes released by deleted PVCs");
             Ok(Unclaimed::default())
         }
         Err(error) => Err(error),

@@ -81,14 +81,14 @@ fn why(
 ) -> Option<String> {
     let name = claim.spec.as_ref().and_then(|spec| spec.volume_name.clone())?;
     let Some(volume) = volume else {
-        return Some(format!("PersistentVolume {name} is gone"));
+        return Some(format!("PersistentVolume {name} no longer exists"));
     };
     let affinity = volume.spec.as_ref()?.node_affinity.as_ref()?.required.as_ref()?;
     let terms = &affinity.node_selector_terms;
     let host = only_host(terms)?;
     let reached = |node: &PartialObjectMeta<Node>| terms.iter().any(|term| fits(term, node));
     (!nodes.iter().any(reached))
-        .then(|| format!("PersistentVolume {name} can only be used on {host}, which is gone"))
+        .then(|| format!("PersistentVolume {name} can only be used on {host}, which no longer exists"))
 }
 
 /// Returns the single host to which a volume is local, or `None` if other hosts, including future ones, could mount it.
@@ -207,8 +207,8 @@ mod tests {
         let local = volume("In", &["node-2"]);
         assert_eq!(why(&claim, Some(&local), &nodes(&["node-1", "node-2"])), None);
         let told = why(&claim, Some(&local), &nodes(&["node-1"])).unwrap();
-        assert_eq!(told, "PersistentVolume v can only be used on node-2, which is gone");
-        assert_eq!(why(&claim, None, &nodes(&["node-1"])).unwrap(), "PersistentVolume v is gone");
+        assert_eq!(told, "PersistentVolume v can only be used on node-2, which no longer exists");
+        assert_eq!(why(&claim, None, &nodes(&["node-1"])).unwrap(), "PersistentVolume v no longer exists");
     }
 
     #[test]

@@ -59,7 +59,9 @@ pub(super) fn conditions(
 fn ready(round: &Round<'_>, phase: &'static str) -> Verdict {
     let (holds, reason, message) = match (round.invalid, phase) {
         (Some(invalid), _) => (false, "SpecRefused", invalid.to_string()),
-        (None, "Running") => (true, phase, format!("{} nodes serve as the spec says", answering(round.observed))),
+        (None, "Running") => {
+            (true, phase, format!("{} nodes are serving and match the spec", answering(round.observed)))
+        }
         (None, "Following") => (true, phase, following(round)),
         (None, "Restoring") if let Some(closed) = closed(round) => (false, closed.code(), closed.to_string()),
         (None, _) => (false, phase, progressing(round).message),
@@ -72,7 +74,7 @@ fn following(round: &Round<'_>) -> String {
     let up_to = restore.and_then(|restore| restore.up_to.as_ref()).map(|up_to| up_to.0.to_string());
     let (from, up_to) = (restore.map(|restore| restore.from.as_str()), up_to.unwrap_or_default());
     format!(
-        "it follows {} and holds what was acknowledged there before {up_to}; clients are let in once spec.restore.follow is removed",
+        "it is a standby of {} and contains all writes acknowledged before {up_to}; clients are accepted once spec.restore.follow is removed",
         from.unwrap_or_default()
     )
 }
@@ -91,15 +93,16 @@ fn closed<'a>(round: &'a Round<'_>) -> Option<&'a Reason> {
 fn available(round: &Round<'_>, health: &Health) -> Verdict {
     let (holds, reason, message) = match round.ring {
         None if nodes_serve(round) => {
-            let message = "nodes serve by the ring that they hold, though the operator cannot use its ConfigMap";
+            let message =
+                "nodes are serving with their installed ring, but the operator cannot use the ring's ConfigMap";
             (true, "NodesServe", message.to_owned())
         }
-        None => (false, "NoRing", "there is no ring that can be used".to_owned()),
+        None => (false, "NoRing", "there is no usable ring".to_owned()),
         Some(ring) if health.without_quorum > 0 => (
             false,
             "PartitionsWithoutQuorum",
             format!(
-                "{} of {} partitions have too few answering replicas",
+                "{} of {} partitions have too few reachable replicas",
                 health.without_quorum,
                 ring.partitions.len()
             ),
@@ -139,7 +142,7 @@ fn progressing(round: &Round<'_>) -> Verdict {
         }
         (None, None, _, Some(reason)) => (true, reason.code(), reason.to_string()),
         (None, None, _, None) if let Some(invalid) = round.invalid => (false, "SpecRefused", invalid.to_string()),
-        (None, None, _, None) => (false, "Settled", "everything is as the spec says".to_owned()),
+        (None, None, _, None) => (false, "Settled", "the cluster matches the spec".to_owned()),
     };
     Verdict { type_: "Progressing", holds, reason, message }
 }
@@ -149,17 +152,19 @@ fn degraded(round: &Round<'_>, health: &Health, phase: &str) -> Verdict {
     let (holds, reason, message) = match (health.silent.as_slice(), &health.restarting) {
         ([], _) if let Some(reason) = needs_help => (true, reason.code(), reason.to_string()),
         ([], _) if let Some(invalid) = round.invalid => (true, "SpecRefused", invalid.to_string()),
-        ([], _) if phase == "Degraded" => (true, "NoRing", "there is no ring that can be used".to_owned()),
-        ([], None) => (false, "AllAnswer", format!("{} nodes answer", answering(round.observed))),
-        ([], Some(restarting)) => (false, "NodeRestarts", format!("{restarting} restarts, and all others answer")),
-        (silent, _) => (true, "NodesSilent", format!("no answer from {}", silent.join(", "))),
+        ([], _) if phase == "Degraded" => (true, "NoRing", "there is no usable ring".to_owned()),
+        ([], None) => (false, "AllAnswer", format!("{} nodes are reachable", answering(round.observed))),
+        ([], Some(restarting)) => {
+            (false, "NodeRestarts", format!("{restarting} is restarting; all other nodes are reachable"))
+        }
+        (silent, _) => (true, "NodesSilent", format!("no response from {}", silent.join(", "))),
     };
     Verdict { type_: "Degraded", holds, reason, message }
 }
 
 fn rebalancing(rebalance: Option<&RebalanceStatus>) -> Verdict {
     let (holds, reason, message) = match rebalance {
-        None => (false, "Settled", "no partition moves".to_owned()),
+        None => (false, "Settled", "no partitions are moving".to_owned()),
         Some(rebalance) => {
             let RebalanceStatus { from, to, partitions_left, .. } = rebalance;
             (true, "Moving", format!("from {from} to {to} members, {partitions_left} partitions left"))
@@ -171,7 +176,7 @@ fn rebalancing(rebalance: Option<&RebalanceStatus>) -> Verdict {
 /// The `DataLost` condition: all replicas of some data were lost, and no administrator has confirmed it.
 fn data_lost(round: &Round<'_>) -> Verdict {
     let (holds, reason, message) = match round.plan.loss(round.observed) {
-        None => (false, "NoneLost", "no partition has lost all its copies".to_owned()),
+        None => (false, "NoneLost", "no partition has lost all its replicas".to_owned()),
         Some(loss) => {
             let (name, namespace) = (round.cluster.name_any(), round.cluster.namespace().unwrap_or_default());
             let lost = loss.clone().reason(&name, &namespace, round.observed.last_backup.as_ref());
@@ -184,12 +189,14 @@ fn data_lost(round: &Round<'_>) -> Verdict {
 /// The `VolumesLeft` condition: the cluster started empty, although an earlier one with its name left volumes behind.
 fn volumes_left(round: &Round<'_>) -> Verdict {
     let (holds, reason, message) = match round.left_volumes {
-        [] => (false, "NoneLeft", "no earlier cluster of this name has left other volumes".to_owned()),
+        [] => {
+            (false, "NoneLeft", "there are no leftover volumes from an earlier cluster with this name".to_owned())
+        }
         _ if round.ring.is_none() => (false, "NoneLeft", "there is no ring yet".to_owned()),
         volumes => {
             let (name, namespace) = (round.cluster.name_any(), round.cluster.namespace().unwrap_or_default());
             let message = format!(
-                "this cluster began empty, though an earlier one of its name has left PersistentVolumes. To go back to their data, and lose what was written since, run {} && kubectl delete --namespace {namespace} kvc/{name} && kubectl delete --namespace {namespace} pvc --selector {}={name}, and apply the manifest again. If nobody needs their data, delete these PersistentVolumes",
+                "this cluster started empty, although an earlier one with the same name left PersistentVolumes. To return to their data and discard all writes since, run {} && kubectl delete --namespace {namespace} kvc/{name} && kubectl delete --namespace {namespace} pvc --selector {}={name}, and apply the manifest again. If their data is not needed, delete these PersistentVolumes",
                 put_back(volumes),
                 build::CLUSTER,
             );
@@ -209,7 +216,7 @@ fn auth_required(round: &Round<'_>) -> Verdict {
         }
         AuthMode::Required => {
             let changed = round.password_since.map(|at| {
-                format!(". It was deleted, and has a new password since {at}: restart applications that use the one before")
+                format!(". It was deleted, and has had a new password since {at}: restart applications that use the old one")
             });
             let message = format!("clients log in as the user in Secret {secret}{}", changed.unwrap_or_default());
             (true, "UserCreated", message)
@@ -227,14 +234,16 @@ fn auth_required(round: &Round<'_>) -> Verdict {
 fn certificates(round: &Round<'_>) -> Verdict {
     let (holds, reason, message) = match error_of_nodes(round, |status| &status.certificate_error) {
         None if round.authority_is_new => {
-            let message = "nodes go over to a new certificate authority, which takes some minutes; clients are served as ever";
+            let message = "nodes are switching to a new certificate authority, which takes a few minutes; clients are not affected";
             (true, "AuthorityReplaced", message.to_owned())
         }
-        None => (true, "CertificatesInUse", "all nodes use the certificates that they were given".to_owned()),
+        None => (true, "CertificatesInUse", "all nodes have loaded their current certificates".to_owned()),
         Some(error) => {
             let secret = build::client_certificate_secret(round.cluster);
-            let secret = secret.map(|name| format!(". Clients are to be shown the one in Secret {name}"));
-            let message = format!("{error}; the certificate before stays in use{}", secret.unwrap_or_default());
+            let secret =
+                secret.map(|name| format!(". The certificate for clients should come from Secret {name}"));
+            let message =
+                format!("{error}; the previous certificate remains in use{}", secret.unwrap_or_default());
             (false, "CertificateUnusable", message)
         }
     };
@@ -244,11 +253,12 @@ fn certificates(round: &Round<'_>) -> Verdict {
 /// The `UsersValid` condition: all nodes have loaded the current users.
 fn users(round: &Round<'_>) -> Verdict {
     let (holds, reason, message) = match error_of_nodes(round, |status| &status.users_error) {
-        None => (true, "UsersInUse", "all nodes use the users that they were given".to_owned()),
+        None => (true, "UsersInUse", "all nodes have loaded the current users".to_owned()),
         Some(error) => {
             let (secret, key) = build::users(round.cluster);
-            let message =
-                format!("{error}; the users before stay in force until {key} in Secret {secret} is corrected");
+            let message = format!(
+                "{error}; the previous users remain in effect until {key} in Secret {secret} is corrected"
+            );
             (false, "UsersUnusable", message)
         }
     };

@@ -1,12 +1,12 @@
-//! The disk use of the nodes. Every write changes it, so the status follows only noticeable changes.
+//! The disk use of the nodes. Every write changes it, so the status is updated only on significant changes.
 
 use crate::crd::NodeDisk;
 use annulus_planner::{DiskUse, Observed, Pod};
 
-/// Smaller changes are never noticeable, in bytes.
+/// The smallest significant change, in bytes.
 const CHANGE_BYTES_MIN: i64 = 1 << 20;
 
-/// The figures to report. A node that does not answer keeps its previous ones.
+/// Returns the values to report. An unreachable node keeps its previous ones.
 pub(super) fn disks(observed: &Observed, before: Vec<NodeDisk>) -> Vec<NodeDisk> {
     let disk = |pod: &Pod| {
         let Some(DiskUse { live_bytes, used_bytes, capacity_bytes }) = observed.disk_use(pod) else {
@@ -22,7 +22,7 @@ pub(super) fn disks(observed: &Observed, before: Vec<NodeDisk>) -> Vec<NodeDisk>
     if is_similar { before } else { now }
 }
 
-/// The share of its volume that the fullest node uses.
+/// Returns the disk use of the fullest volume.
 pub(super) fn fullest(disks: &[NodeDisk]) -> Option<String> {
     let percent = |disk: &NodeDisk| i128::from(disk.used_bytes) * 100 / i128::from(disk.capacity_bytes.max(1));
     disks.iter().map(percent).max().map(|percent| format!("{percent}%"))

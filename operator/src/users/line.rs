@@ -13,7 +13,7 @@ const OVERLAP_SECONDS: i64 = 300;
 const DATABASES: i32 = 16;
 /// Rules appended for users that are restricted to a key prefix. These commands affect all keys or other clients.
 const KEPT_TO_A_PART: &str = "-@admin -flushall -flushdb -function -script|flush";
-/// The same for users that are limited only to databases. They may flush those.
+/// Rules appended for users that are restricted only to databases, which they may flush.
 const KEPT_TO_DATABASES: &str = "-@admin -flushall -function -script|flush";
 
 /// Returns a user's effective ACL rules in a cluster.
@@ -71,7 +71,7 @@ fn check(limits: &UserNamespace, rule: &str) -> Result<(), NotReady> {
     }
 }
 
-/// The databases that a rule allows, in the place of those before; `None`: it is not a valid rule about databases.
+/// Returns the databases that a rule allows, which replace those of earlier rules, or `None` if it is not a valid database rule.
 fn databases_of(rule: &str) -> Option<Vec<i32>> {
     match rule.to_ascii_lowercase().as_str() {
         "alldbs" => Some((0..DATABASES).collect()),

@@ -209,7 +209,11 @@ impl Round<'_> {
         let parameters = PatchParams { field_manager: Some(FIELD_MANAGER.to_owned()), ..PatchParams::default() };
         for pod in pods.list_metadata(&of_cluster).await.into_iter().flatten() {
             if let Err(error) = pods.patch_metadata(&pod.name_any(), &parameters, &patch).await {
-                tracing::debug!(error = explain(&error), pod = pod.name_any(), "cannot have a pod refreshed");
+                tracing::debug!(
+                    error = explain(&error),
+                    pod = pod.name_any(),
+                    "cannot trigger a refresh of a pod's Secret volumes"
+                );
             }
         }
     }

@@ -17,7 +17,7 @@ pub enum NotReady {
     /// The cluster is in another namespace, and either does not exist or does not admit the user. The two cases are not
     /// distinguished, so that unauthorized users cannot probe for clusters.
     #[error(
-        "no KeyValueCluster {cluster} lets in users of namespace {namespace}; correct spec.cluster, or have {namespace} added to spec.auth.namespaces of the cluster"
+        "no KeyValueCluster {cluster} accepts users of namespace {namespace}; correct spec.cluster, or have {namespace} added to spec.auth.namespaces of the cluster"
     )]
     NotAllowed {
         /// Namespace and name of the cluster.
@@ -27,7 +27,7 @@ pub enum NotReady {
     },
     /// A rule is not about keys, channels or commands. For example, it sets a password.
     #[error(
-        "spec.rules must hold nothing but rules about keys, channels, databases from 0 to 15, and commands; remove others, for the operator sets the password"
+        "spec.rules must contain only rules for keys, channels, databases from 0 to 15, and commands; remove other rules, because the operator sets the password"
     )]
     NoRule,
     /// A rule grants access outside the namespace's key prefix.
@@ -40,32 +40,32 @@ pub enum NotReady {
         /// The prefix that the cluster requires.
         prefix: String,
     },
-    /// The cluster lets users of this namespace use other databases.
+    /// A rule names databases that this namespace may not use.
     #[error(
         "users of this namespace are limited to {allowed}, and spec.rules has {rule}; correct it, or have spec.auth.namespaces of the cluster changed"
     )]
     Databases {
-        /// Of `spec.rules`.
+        /// The rule in `spec.rules`.
         rule: String,
-        /// Of the cluster, as a rule.
+        /// The databases that the cluster allows, as a rule.
         allowed: String,
     },
-    /// `spec.passwordFrom` leads to no password.
+    /// `spec.passwordFrom` refers to a missing Secret or key.
     #[error(
-        "Secret {secret} does not exist, or has no text under the key {key}; correct it or spec.passwordFrom. Until then, the previous password stays in force, if any"
+        "Secret {secret} does not exist, or has no text under the key {key}; correct it or spec.passwordFrom. Until then, the previous password, if any, remains valid"
     )]
     NoPassword {
-        /// Its name.
+        /// Name of the Secret.
         secret: String,
         /// The key.
         key: String,
     },
     /// Nodes do not recognize one of the rules, or already have another user with this name.
-    #[error("nodes refuse the user: {0}; until that is corrected, it has fewer rights, or none")]
+    #[error("nodes reject the user: {0}; until that is corrected, it has reduced permissions or none")]
     ByNodes(String),
     /// The name of the user's Secret is taken by an unrelated Secret.
     #[error(
-        "the user needs the name of Secret {secret}, which {whose}; it was left as it is. Delete it if nobody needs it, or choose another name for the user"
+        "the user needs the name of Secret {secret}, which {whose}; it was left unchanged. Delete it if it is unused, or choose another name for the user"
     )]
     Foreign {
         /// Name of the Secret.
@@ -74,7 +74,7 @@ pub enum NotReady {
         whose: String,
     },
     /// Reading or writing the user's Secret failed.
-    #[error("Secret {secret} cannot be read or written, which is tried again: {why}")]
+    #[error("Secret {secret} cannot be read or written (will retry): {why}")]
     Failed {
         /// Name of the Secret.
         secret: String,
@@ -83,17 +83,19 @@ pub enum NotReady {
     },
     /// The rules exceed the namespace's quota.
     #[error(
-        "the rules of this namespace's users exceed its share of the cluster; delete users or shorten their rules. Until then, the user keeps the rules that were in force, if any"
+        "the rules of this namespace's users exceed its quota in the cluster; delete users or shorten their rules. Until then, the user keeps its previous rules, if any"
     )]
     TooMany,
     /// Its cluster is paused.
-    #[error("the cluster has spec.paused; the user is created or changed once that is removed")]
+    #[error("the cluster is paused; the user will be created or updated once spec.paused is removed")]
     Paused,
     /// The user is being deleted.
     #[error("the user is being deleted, and nodes revoke it within two minutes")]
     Terminating,
     /// Nodes have not loaded the user yet.
-    #[error("nodes let it in within two minutes, once all of them are of a release that knows KeyValueUsers")]
+    #[error(
+        "nodes will accept the user within two minutes, once all of them run a release that supports KeyValueUsers"
+    )]
     Pending,
 }
 
@@ -173,7 +175,7 @@ pub fn status(user: &KeyValueUser, why: Option<&NotReady>, now: Timestamp) -> Ke
             type_: "Ready".to_owned(),
             status: status.to_owned(),
             reason: why.map_or("InForce", NotReady::code).to_owned(),
-            message: why.map_or_else(|| "all nodes let it in".to_owned(), ToString::to_string),
+            message: why.map_or_else(|| "all nodes accept the user".to_owned(), ToString::to_string),
             observed_generation: user.metadata.generation,
             last_transition_time: since.unwrap_or(Time(now)),
         }],

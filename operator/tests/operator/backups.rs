@@ -353,7 +353,7 @@ fn backups_after_data_loss_are_marked_and_last_good_one_is_remembered() {
         assert!(env.as_array().unwrap().contains(&json!({"name": name, "value": value})), "{env}");
     }
     let failure = world.status().backup.clone().unwrap().last_failure.unwrap();
-    assert!(failure.message.unwrap().contains("data was lost while it was made"));
+    assert!(failure.message.unwrap().contains("data was lost while it ran"));
 
     assert!(knows_loss(&now(&mut world, "rest").create[0]));
     assert_eq!(world.round().delete.len(), 0);
@@ -408,7 +408,10 @@ fn failed_restore_requires_manual_action() {
     world.end(JobPhase::Failed, "WRONGPASS.");
     let reason = waiting(&mut world);
     assert_eq!((reason.code(), reason.needs_help()), ("RestoreFailed", true));
-    assert!(reason.to_string().starts_with("redis://old was not restored: WRONGPASS. Clients wait"), "{reason}");
+    assert!(
+        reason.to_string().starts_with("redis://old was not restored: WRONGPASS. Clients are blocked"),
+        "{reason}"
+    );
     world.end(JobPhase::Succeeded, "");
     world.seen.jobs[0].status.phase = JobPhase::Succeeded;
     world.round();

@@ -1,4 +1,4 @@
-//! Disk use in the status, volumes that grow by themselves, and the eviction policy.
+//! Disk use in the status, volumes that grow automatically, and the eviction policy.
 
 use crate::backups::cluster;
 use crate::status::of_round;
@@ -11,7 +11,7 @@ use serde_json::json;
 
 const GIB: u64 = 1 << 30;
 
-/// Three nodes with volumes of 10 GiB, of which the first uses this much and the others half as much.
+/// Three nodes with volumes of 10 GiB, where the first uses the given space and the others half of it.
 fn using(used_bytes: u64) -> (Desired, Observed) {
     let mut world = World::new(3, 1);
     world.desired.volume_bytes = (10 * GIB).into();
@@ -38,7 +38,7 @@ fn grown(desired: &Desired, observed: &Observed) -> Option<(String, u128)> {
 }
 
 #[test]
-fn the_status_follows_noticeable_changes_of_disk_use() {
+fn status_reports_significant_changes_in_disk_use() {
     let mut resource = cluster(&json!({}));
     let mut look = |observed: &Observed| of_round(observed, &Plan::default(), None, &mut resource, 100);
     let first = look(&using(4 * GIB).1);

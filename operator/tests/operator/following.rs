@@ -53,7 +53,7 @@ fn standby_admits_clients_only_after_promotion() {
     world.round();
     assert!(!clients_wait(&world.cluster) && !is_closed(&world.cluster));
     world.cluster.spec.restore.as_mut().unwrap().follow = true;
-    assert!(check_backups(&world.cluster).unwrap_err().to_string().contains("clients use the cluster already"));
+    assert!(check_backups(&world.cluster).unwrap_err().to_string().contains("clients already use the cluster"));
 }
 
 #[test]
@@ -95,7 +95,7 @@ async fn pod_of_a_deleted_job_blocks_clients_and_new_restores() {
 }
 
 #[test]
-fn a_standby_whose_progress_cannot_be_read_stays_closed_until_it_has_taken_over() {
+fn standby_with_unreadable_progress_blocks_clients_until_promoted() {
     for restore in [json!({"from": "s3://backups/demo"}), json!(null)] {
         let mut world = World::new(&json!({"restore": {"from": "s3://backups/demo", "follow": true}}));
         world.round();
@@ -115,7 +115,7 @@ fn a_standby_whose_progress_cannot_be_read_stays_closed_until_it_has_taken_over(
 }
 
 #[test]
-fn the_operator_may_reach_the_pods_of_jobs() {
+fn network_policy_lets_operator_reach_job_pods() {
     let world = World::with_ring(&json!({"restore": {"from": "s3://backups/demo"}}));
     let planned = plan(&world.cluster, &Asked::of(&world.cluster, &defaults()), &world.seen, true, true);
     let policy = planned.network_policy.flatten().unwrap().spec.unwrap();
@@ -144,7 +144,7 @@ fn standby_stays_closed_if_restore_is_removed_before_promotion() {
         assert!(clients_wait(&world.cluster) && is_closed(&world.cluster) && world.seen.jobs.is_empty());
     }
     let said = JobReport::before(&world.cluster).waiting(&world.cluster).pop().unwrap();
-    assert!(said.needs_help() && said.to_string().contains("put it back without follow"), "{said}");
+    assert!(said.needs_help() && said.to_string().contains("add it back without follow"), "{said}");
     assert!(!said.to_string().contains("or remove spec.restore"), "{said}");
     world.cluster.spec.restore = restore;
     world.cluster.spec.restore.as_mut().unwrap().follow = false;

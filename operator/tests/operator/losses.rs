@@ -42,7 +42,10 @@ fn total_data_loss_is_reported_until_confirmed() {
         let [lost] = waiting.as_slice() else { panic!("{waiting:?}") };
         assert_eq!((lost.code(), lost.needs_help()), ("DataLost", true));
         let said = lost.to_string();
-        assert!(said.starts_with(&format!("all complete copies of {PARTITIONS} partitions were lost")), "{said}");
+        assert!(
+            said.starts_with(&format!("all complete replicas of {PARTITIONS} partitions were lost")),
+            "{said}"
+        );
         assert!(
             said.contains("kubectl annulus restore demo --from monday --only-missing --namespace shop,"),
             "{said}"
@@ -256,7 +259,7 @@ fn corrupt_node_is_rebuilt_once_the_other_replicas_are_complete() {
         let reason = plan.waiting.iter().find(|reason| reason.code() == "VolumeDamaged").unwrap().to_string();
         assert!(reason.contains(what), "{reason}");
     };
-    (0..30).for_each(|_| waits_for(&mut world, "once demo-3 answers"));
+    (0..30).for_each(|_| waits_for(&mut world, "once demo-3 responds"));
     world.speak();
     world.volumes.get_mut(&3).unwrap().node.hints = 2;
     waits_for(&mut world, "once demo-3 has delivered its hints");

@@ -162,7 +162,7 @@ fn validation_rejects_invalid_specs_without_cel() {
     assert_eq!(validate(&cluster(PLAIN), None), Err(Invalid::NoImage));
     let resources = "  resources: {limits: {memory: 4GB}}\n  storage:";
     let quantity = refused(storage, resources).to_string();
-    assert!(quantity.starts_with("spec.resources.limits.memory must be an amount"), "{quantity}");
+    assert!(quantity.starts_with("spec.resources.limits.memory must be a quantity"), "{quantity}");
     let sidecar = "  podTemplate: {sidecars: [{name: x, resources: {requests: {cpu: one}}}]}\n  storage:";
     let quantity = refused(storage, sidecar).to_string();
     assert!(quantity.starts_with("spec.podTemplate.sidecars[0].resources.requests.cpu must"), "{quantity}");

@@ -63,7 +63,7 @@ async fn foreign_objects_are_reported_and_left_unchanged() {
     ] {
         for (owner, whose, advice) in [
             (owner("Deployment", FOREIGN), "Deployment demo", "or choose another name for the cluster"),
-            (owner("KeyValueCluster", FOREIGN), "KeyValueCluster demo", "this one is made then"),
+            (owner("KeyValueCluster", FOREIGN), "KeyValueCluster demo", "this cluster will then be created"),
         ] {
             let server = ApiServer::default();
             server.put(path, name, &owner);
@@ -174,7 +174,7 @@ async fn all_foreign_pvcs_are_reported_together() {
     let error = round(&server).await.expect_err("they are not the cluster's");
     let said = error.to_string();
     let claims = format!(
-        "data-demo-0, which belongs to Deployment demo (UID {FOREIGN}); data-demo-2, which holds data of KeyValueCluster other (UID {FOREIGN})"
+        "data-demo-0, which belongs to Deployment demo (UID {FOREIGN}); data-demo-2, which contains data of KeyValueCluster other (UID {FOREIGN})"
     );
     assert!(said.contains(&claims) && !said.to_lowercase().contains("delete"), "{said}");
     assert_eq!(error.code(), "ObjectNotOwned");

@@ -230,14 +230,14 @@ fn one_unresponsive_node_is_degraded_and_two_are_unavailable() {
     let two = look(&world, &mut cluster, 102);
     assert_eq!(condition(&two, "Available"), ("False", "PartitionsWithoutQuorum", 102));
     assert_eq!(two.ready_replicas, 1);
-    assert!(two.waiting.iter().any(|waits| waits.starts_with("demo-1 does not answer")), "{:?}", two.waiting);
+    assert!(two.waiting.iter().any(|waits| waits.starts_with("demo-1 is not responding")), "{:?}", two.waiting);
 }
 
 #[test]
 fn an_event_names_the_pods_that_are_removed() {
     for (replicas, said) in [
-        (4, "demo-3 has handed over all its data and is removed"),
-        (5, "demo-4, demo-3 have handed over all their data and are removed"),
+        (4, "demo-3 has handed over all its data and is being removed"),
+        (5, "demo-4, demo-3 have handed over all their data and are being removed"),
     ] {
         let mut world = World::new(replicas, 1);
         world.settle();

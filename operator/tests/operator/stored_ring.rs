@@ -109,7 +109,7 @@ async fn regenerated_password_is_reported() {
         now: Timestamp::now(),
     });
     let said = status.conditions.into_iter().find(|condition| condition.type_ == "AuthRequired").unwrap().message;
-    assert!(said.contains("Secret demo-user. It was deleted, and has a new password since 20"), "{said}");
+    assert!(said.contains("Secret demo-user. It was deleted, and has had a new password since 20"), "{said}");
 }
 
 /// Nodes reload a Secret at different times, so those that reload first must still be accepted by the others.

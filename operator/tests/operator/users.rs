@@ -142,7 +142,7 @@ async fn only_users_that_the_cluster_admits_get_permissions() {
 }
 
 #[tokio::test]
-async fn users_of_a_paused_cluster_are_left_as_they_are() {
+async fn users_of_a_paused_cluster_are_not_changed() {
     let mut stage = Stage::new();
     stage.add("stores", "old", "~* +@all");
     stage.look().await;
@@ -212,7 +212,7 @@ async fn a_password_comes_from_the_users_own_secret() {
 }
 
 #[tokio::test]
-async fn a_template_adds_to_the_secret_and_takes_back_only_its_own() {
+async fn secret_template_adds_entries_and_removes_only_its_own() {
     let (mut stage, secret) = (Stage::new(), "/api/v1/namespaces/stores/secrets/app-kvuser");
     stage.add("stores", "app", "~* +@all");
     stage.users[0]["spec"]["secretTemplate"] = json!({

@@ -15,42 +15,42 @@ pub fn put_back(volumes: &[String]) -> String {
 impl fmt::Display for Reason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Paused => write!(f, "spec.paused is set; clear it to let the operator act again"),
-            Self::NoAnswer { pod, why } => write!(f, "{pod} does not answer: {why}"),
+            Self::Paused => write!(f, "spec.paused is set; clear it to resume reconciliation"),
+            Self::NoAnswer { pod, why } => write!(f, "{pod} is not responding: {why}"),
             Self::JoinerSilent { pod } => write!(f, "waiting for joining pod {pod} to respond"),
             Self::PodsRefused { missing, why } => write!(
                 f,
-                "Kubernetes refuses to make {missing} of the pods: {why}; raise what it names, or change spec.resources to fit. It is tried again by itself"
+                "Kubernetes refuses to create {missing} of the pods: {why}; raise that limit, or change spec.resources to fit. Creation is retried automatically"
             ),
             Self::ZoneUnknown { pod } => write!(
                 f,
                 "the host of joining pod {pod} has no zone; add the label that spec.zones.topologyKey names"
             ),
             Self::JoinerDrops { pod, partitions } => {
-                write!(f, "joining pod {pod} still removes {partitions} partitions of an earlier membership")
+                write!(f, "joining pod {pod} is still deleting {partitions} partitions from an earlier membership")
             }
             Self::RestoreNeeds { member } => write!(
                 f,
-                "the ring's ConfigMap is missing or unusable; it is restored once {member} answers, which may have a newer ring"
+                "the ring's ConfigMap is missing or unusable; it will be restored once {member}, which may have a newer ring, responds"
             ),
             Self::RingUnverified { member } => write!(
                 f,
-                "the ring's ConfigMap is missing or unusable, and the ring of {member} is signed with a key that is lost; if nobody has tampered with the nodes, annotate this resource with {TRUST_RINGS}=true"
+                "the ring's ConfigMap is missing or unusable, and the ring of {member} is signed with a lost key; if the nodes have not been tampered with, annotate this resource with {TRUST_RINGS}=true"
             ),
             Self::RingLost { epoch } => write!(
                 f,
-                "this cluster had a ring (epoch {epoch}) and no node holds it; restore the ring's ConfigMap or the volumes from a backup, or delete this resource to begin anew"
+                "this cluster had a ring (epoch {epoch}), but no node has it; restore the ring's ConfigMap or the volumes from a backup, or delete this resource to start over"
             ),
             Self::RingDamaged { why } => write!(
                 f,
-                "the ring's ConfigMap is damaged ({why}) and no node holds a ring; delete the ConfigMap to have a first ring made"
+                "the ring's ConfigMap is corrupt ({why}) and no node has a ring; delete the ConfigMap so that a new ring is created"
             ),
             Self::Pacing => write!(f, "the last ring was published less than a second ago"),
             Self::TooFewForFactor { members, n } => {
                 write!(f, "replicationFactor {n} needs {n} members; there are {members}")
             }
             Self::LevelUnread { member, level } => {
-                write!(f, "spec.dataLevel {level} waits until {member} answers and can read it")
+                write!(f, "spec.dataLevel {level} is pending until {member} responds and supports it")
             }
             Self::Move(reason) => reason.fmt(f),
             Self::Unplannable { why } => write!(f, "no ring can be planned: {why}"),
@@ -60,13 +60,13 @@ impl fmt::Display for Reason {
                 "no pod is removed until {member} has installed the published ring; it may still send data to leaving pods"
             ),
             Self::Stopping { pod } => write!(f, "{pod} is stopping"),
-            Self::RolloutNeeds { why } => write!(f, "the rolling restart waits: {why}"),
+            Self::RolloutNeeds { why } => write!(f, "the rolling restart is waiting: {why}"),
             Self::OutOfMemory { pod, limit: Some(limit) } => {
-                write!(f, "{pod} was killed for memory: its limit is {limit}; raise spec.resources.limits.memory")
+                write!(f, "{pod} was OOM-killed: its limit is {limit}; raise spec.resources.limits.memory")
             }
             Self::OutOfMemory { pod, limit: None } => write!(
                 f,
-                "{pod} was killed for memory, of which its host has run out; set spec.resources.requests.memory to what a node needs, so that it gets a host with enough"
+                "{pod} was OOM-killed because its host ran out of memory; set spec.resources.requests.memory to what a node needs, so that it is scheduled on a host with enough"
             ),
             _ => self.about_volumes(f),
         }
@@ -79,55 +79,55 @@ impl Reason {
         match self {
             Self::ForeignData { pod, cluster } => write!(
                 f,
-                "the volume of {pod} holds data of another cluster ({cluster}), which was left as it is; run that data under its own name, and give {pod} another volume"
+                "the volume of {pod} contains data of another cluster ({cluster}), which was left unchanged; use that data under its original cluster name, and give {pod} another volume"
             ),
             Self::VolumeDamaged { pod, why, needs, incarnation } => {
-                write!(f, "the data of {pod} is damaged, so it serves nobody: {why}; ")?;
+                write!(f, "the data of {pod} is corrupt, so it is not serving: {why}; ")?;
                 match needs {
-                    Some(needs) => write!(f, "it is filled anew from the others once {needs}")?,
+                    Some(needs) => write!(f, "it will be rebuilt from the other replicas once {needs}")?,
                     None => write!(f, "restore its volume")?,
                 }
                 give_up(f, incarnation.as_slice())
             }
             Self::NodeUnable { pod, why } => write!(
                 f,
-                "{pod} cannot use its volume, and serves nobody: {why}; if a later release wrote it, set spec.image to that one"
+                "{pod} cannot use its volume and is not serving: {why}; if a newer release wrote it, set spec.image to that release"
             ),
             Self::Predecessor { pods } => write!(
                 f,
-                "pods of an earlier cluster of this name still run ({}); their volumes are taken over when they are gone",
+                "pods of an earlier cluster with this name are still running ({}); their volumes will be adopted once they have terminated",
                 pods.join(", ")
             ),
             Self::ClaimsOwned { claims } => write!(
                 f,
-                "the StatefulSet of an earlier cluster of this name is removed when Kubernetes no longer deletes volume claims with it ({})",
+                "the StatefulSet of an earlier cluster with this name will be deleted once that no longer deletes its PVCs ({})",
                 claims.join(", ")
             ),
             Self::AdoptionNeeds { pod } => write!(
                 f,
-                "the volumes hold the data of an earlier cluster of this name, which is taken over once {pod} has said what is on its own"
+                "the volumes contain the data of an earlier cluster with this name, which will be adopted once {pod} has reported the contents of its volume"
             ),
             Self::VolumesSwapped { namespace, pod, member } if pod == member => write!(
                 f,
-                "{pod} runs on a volume that was given up, and whose data the others copy for a new one; give it that with kubectl delete{} pvc/data-{pod} pod/{pod}",
+                "{pod} is running on an abandoned volume, whose data is being rebuilt for a new one; switch it to a new volume with kubectl delete{} pvc/data-{pod} pod/{pod}",
                 within(namespace)
             ),
             Self::VolumesSwapped { pod, member, .. } => {
-                write!(f, "{pod} runs on the volume of {member}; give each pod its own volume")
+                write!(f, "{pod} is running on the volume of {member}; give each pod its own volume")
             }
             Self::VolumeMayHoldRing { volume, replicas } => write!(
                 f,
-                "volume claim {volume} may hold data of this cluster, or of an earlier one of its name, and no pod answers for it; set spec.replicas to {replicas} or more to have a node look"
+                "PVC {volume} may contain data of this cluster, or of an earlier one with the same name, and no pod reports on it; set spec.replicas to {replicas} or more so that a node checks it"
             ),
-            Self::VolumeDeleting { volume } => write!(f, "volume claim {volume} is being deleted"),
+            Self::VolumeDeleting { volume } => write!(f, "PVC {volume} is being deleted"),
             Self::DiskTooSmall { pod, needed, room } => write!(
                 f,
-                "{pod} would receive {needed} bytes and has room for {room}; raise spec.storage.size or spec.replicas, or lower spec.replicationFactor"
+                "{pod} would receive {needed} bytes but has space for {room}; raise spec.storage.size or spec.replicas, or lower spec.replicationFactor"
             ),
             Self::VolumeStranded { pod, volume, why, seconds_left } => {
                 write!(
                     f,
-                    "volume claim {volume} of {pod} is unreachable: {why}; the node is replaced in {seconds_left} s"
+                    "PVC {volume} of {pod} is unreachable: {why}; the node will be replaced in {seconds_left} s"
                 )
             }
             Self::DiskFull { pod } => write!(
@@ -135,7 +135,7 @@ impl Reason {
                 "the disk of {pod} is full, so it serves only reads and deletions; add nodes, delete keys or raise spec.storage.size"
             ),
             Self::VolumeGrowing { volume, has, wanted, why } => {
-                write!(f, "volume claim {volume} is to grow from {has} to {wanted}: {why}")
+                write!(f, "PVC {volume} is waiting to expand from {has} to {wanted}: {why}")
             }
             _ => self.about_losses(f),
         }
@@ -147,7 +147,7 @@ impl Reason {
             Self::VolumesMissing { members, incarnations, partitions } => {
                 write!(
                     f,
-                    "the volumes hold the data of an earlier cluster of this name, but those of {} are missing, and {partitions} partitions may lack writes without them; bring them back",
+                    "the volumes contain the data of an earlier cluster with this name, but those of {} are missing, and {partitions} partitions may lack writes without them; restore these volumes",
                     members.join(", ")
                 )?;
                 give_up(f, incarnations)
@@ -156,15 +156,17 @@ impl Reason {
                 let within = within(namespace);
                 write!(
                     f,
-                    "all complete copies of {partitions} partitions were lost with the volumes of {}, and clients are served what was written since; ",
+                    "all complete replicas of {partitions} partitions were lost with the volumes of {}, and clients see only the data written since; ",
                     members.join(", ")
                 )?;
                 match backup.as_deref() {
                     Some(LastBackup { name, at, keys }) => write!(
                         f,
-                        "restore what is missing from the last backup before that, {name} of {at} with {keys} keys, with kubectl annulus restore {cluster} --from {name} --only-missing{within}, then"
+                        "restore the missing keys from the last backup before the loss, {name} of {at} with {keys} keys, with kubectl annulus restore {cluster} --from {name} --only-missing{within}, then"
                     )?,
-                    None => write!(f, "no backup from before that is known; restore one if you have it, then")?,
+                    None => {
+                        write!(f, "no backup from before the loss is known; restore one if you have it, then")?
+                    }
                 }
                 let incarnations: Vec<String> = incarnations.iter().map(Uuid::to_string).collect();
                 write!(
@@ -177,7 +179,7 @@ impl Reason {
                 let taken: Vec<String> = pods.iter().map(|pod| format!("pvc/data-{pod} pod/{pod}")).collect();
                 write!(
                     f,
-                    "the volume claims of {} were deleted, and {partitions} partitions may lack writes without the PersistentVolumes that are left of them; put these back with {} && kubectl delete{} {}",
+                    "the PVCs of {} were deleted, and {partitions} partitions may lack writes without their released PersistentVolumes; rebind these with {} && kubectl delete{} {}",
                     pods.join(", "),
                     put_back(volumes),
                     within(namespace),
@@ -188,14 +190,14 @@ impl Reason {
             Self::ClaimDeleted { volume, pod, needs, incarnation } => {
                 write!(
                     f,
-                    "somebody deleted volume claim {volume}, which goes with its data when {pod} ends; do not restart {pod}: it goes over to a new volume by itself once {needs}"
+                    "PVC {volume} was deleted, and its data will be lost when {pod} stops; do not restart {pod}: it moves to a new volume automatically once {needs}"
                 )?;
                 give_up(f, incarnation.as_slice())
             }
             Self::LastCopy { pod, partitions, incarnation } => {
                 write!(
                     f,
-                    "the volume of {pod} is unreachable and may hold the last copy of {partitions} partitions; bring back the volume, or another node that holds them"
+                    "the volume of {pod} is unreachable and may contain the last copy of {partitions} partitions; bring back the volume, or another node that stores them"
                 )?;
                 give_up(f, &[*incarnation])
             }
@@ -208,24 +210,26 @@ impl Reason {
         match self {
             Self::RestoreFailed { from, why, job, clients_wait, has_followed } => {
                 let (waits, end) = match clients_wait {
-                    true => ("Clients wait; correct", " to let them in with what the cluster holds"),
+                    true => ("Clients are blocked; correct", " to accept them with the cluster's current data"),
                     false => ("Correct", ""),
                 };
                 let why = why.trim_end_matches('.');
                 write!(
                     f,
-                    "{from} was not restored: {why}. {waits} spec.restore, or its Secret and then delete job/{job}"
+                    "{from} was not restored: {why}. {waits} spec.restore, or correct its Secret and then delete job/{job}"
                 )?;
                 // A former standby may contain parts of two backups, so removing `spec.restore` is not suggested.
                 if *has_followed { Ok(()) } else { write!(f, ", or remove spec.restore{end}") }
             }
-            Self::Restoring { from, progress } => write!(f, "clients wait until {from} is restored: {progress}"),
+            Self::Restoring { from, progress } => {
+                write!(f, "clients are blocked until {from} is restored: {progress}")
+            }
             Self::NotFollowing { from, up_to, why } => {
-                write!(f, "{from} is followed up to {up_to}, and not further now: {why}")
+                write!(f, "the standby has restored {from} up to {up_to}, and is not advancing: {why}")
             }
             Self::TakenOver { by } => write!(
                 f,
-                "clients are kept out: {by}. Delete this cluster once nobody needs what it alone has; to let clients in again, remove that file and make a backup"
+                "clients are blocked: {by}. Delete this cluster once the data that only it has is no longer needed; to accept clients again, remove that file and take a backup"
             ),
             _ => write!(f, "{}", self.code()),
         }
@@ -243,5 +247,9 @@ fn give_up(f: &mut fmt::Formatter<'_>, incarnations: &[Uuid]) -> fmt::Result {
         return Ok(());
     }
     let incarnations: Vec<String> = incarnations.iter().map(Uuid::to_string).collect();
-    write!(f, ". To lose what is nowhere else, annotate this resource with {GIVE_UP}={}", incarnations.join(","))
+    write!(
+        f,
+        ". To accept the loss of data that has no other replica, annotate this resource with {GIVE_UP}={}",
+        incarnations.join(",")
+    )
 }

@@ -156,8 +156,8 @@ fn cannot_work() -> Vec<(String, Value, &'static str)> {
         (json!({"replaceAfter": "5s"}), "at least 10s"),
         (json!({"replaceAfter": "soon"}), "at least 10s"),
         (json!({"zones": {"topologyKey": "zone", "weights": {"a": 0}}}), "from 1 to 100"),
-        (json!({"tls": {"issuerRef": {"name": "company"}, "secretName": "mine"}}), "exclude each other"),
-        (json!({"auth": {"namespaces": [{"name": "team-a", "keyPrefix": "shop:*"}]}}), "and no pattern"),
+        (json!({"tls": {"issuerRef": {"name": "company"}, "secretName": "mine"}}), "are mutually exclusive"),
+        (json!({"auth": {"namespaces": [{"name": "team-a", "keyPrefix": "shop:*"}]}}), "not a pattern"),
         (json!({"storage": {"size": "ten"}}), "a size of at least 512Mi"),
         (json!({"storage": {"size": 1000}}), "a size of at least 512Mi"),
         (json!({"storage": {"onScaleIn": "Burn"}}), "onScaleIn"),
@@ -165,15 +165,15 @@ fn cannot_work() -> Vec<(String, Value, &'static str)> {
         (json!({"backup": {"to": "http://backups/demo"}}), "spec.backup.to must be s3://"),
         (json!({"backup": {"to": "pvc://archive/../etc"}}), "spec.backup.to must be s3://"),
         (json!({"backup": {"to": "pvc://archive/.."}}), "spec.backup.to must be s3://"),
-        (json!({"backup": {"to": "s3://backups", "schedule": "@daily"}}), "five fields of cron"),
-        (json!({"backup": {"to": "s3://backups", "schedule": "0 3 * * * UTC"}}), "five fields of cron"),
-        (json!({"backup": {"to": "s3://backups", "now": "latest"}}), "the name of a backup"),
-        (json!({"backup": {"to": "s3://backups", "now": "a/b"}}), "the name of a backup"),
+        (json!({"backup": {"to": "s3://backups", "schedule": "@daily"}}), "five cron fields"),
+        (json!({"backup": {"to": "s3://backups", "schedule": "0 3 * * * UTC"}}), "five cron fields"),
+        (json!({"backup": {"to": "s3://backups", "now": "latest"}}), "is a backup name"),
+        (json!({"backup": {"to": "s3://backups", "now": "a/b"}}), "is a backup name"),
         (json!({"restore": {"from": "latest"}}), "spec.restore.from must be"),
         (json!({"restore": {"from": "redis://me:secret@old"}}), "spec.restore.from must be"),
     ];
-    let names = [("a".repeat(41), "choose a shorter name"), (String::from("0demo"), "begin with a letter")];
-    let names = names.into_iter().chain([(String::from("de.mo"), "begin with a letter")]);
+    let names = [("a".repeat(41), "choose a shorter name"), (String::from("0demo"), "start with a letter")];
+    let names = names.into_iter().chain([(String::from("de.mo"), "start with a letter")]);
     let specs = specs.into_iter().map(|(spec, expected)| (String::from("demo"), spec, expected));
     specs.chain(names.map(|(name, expected)| (name, json!({}), expected))).collect()
 }
@@ -185,12 +185,12 @@ fn changes() -> Vec<(Value, Value, Value, &'static str)> {
     let of_class = |class: &str| json!({"storage": {"storageClassName": class}});
     vec![
         (none.clone(), none.clone(), json!({"partitions": 512}), "spec.partitions may only be raised"),
-        (of_class("a"), none.clone(), of_class("b"), "keep their class"),
-        (none.clone(), none.clone(), of_class("b"), "keep their class"),
-        (of_class("a"), none.clone(), none.clone(), "keep their class"),
+        (of_class("a"), none.clone(), of_class("b"), "class is immutable"),
+        (none.clone(), none.clone(), of_class("b"), "class is immutable"),
+        (of_class("a"), none.clone(), none.clone(), "class is immutable"),
         // An expansion that the storage class cannot fulfil may be reverted.
         (of_size("2Gi"), of_1.clone(), of_size("1Gi"), ""),
-        (of_size("2Gi"), of_1, of_size("1000Mi"), "may not be less than what the volumes have"),
+        (of_size("2Gi"), of_1, of_size("1000Mi"), "must not be less than the current volume size"),
         (of_size("1Gi"), none.clone(), of_size("1024Mi"), ""),
         (of_size("1Gi"), none.clone(), of_size("2Gi"), ""),
         (none.clone(), none.clone(), json!({"replicas": 5}), ""),

@@ -108,7 +108,7 @@ async fn lost_data_is_restored_from_the_last_backup_before_the_loss() -> anyhow:
     }
     let backups = annulus(&kvc, &["backups", "kv"]).await?;
     println!("{backups}");
-    ensure!(backups.contains("whole") && !backups.contains("rest-1") && backups.contains("after a loss"));
+    ensure!(backups.contains("whole") && !backups.contains("rest-1") && backups.contains("after data loss"));
 
     let said = lost.status.context("it has no status")?.waiting.concat();
     let commands = said.split("kubectl annulus ").skip(1).map(|rest| {

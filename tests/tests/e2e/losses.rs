@@ -65,7 +65,7 @@ async fn verify_all(kvc: &Kvc, ledger: &Ledger) -> anyhow::Result<()> {
 #[ignore = "needs a Kubernetes: make e2e"]
 async fn suggested_command_rebinds_volumes_after_claims_are_deleted_twice() -> anyhow::Result<()> {
     let (kvc, ledger) = retained("retained").await?;
-    let told = |waiting: &String| waiting.contains("put these back with ");
+    let told = |waiting: &String| waiting.contains("rebind these with ");
     for _ in 0..2 {
         let before: Vec<_> = kvc.pods().await?.into_iter().map(|pod| pod.metadata.uid).collect();
         delete(&kvc, &["pvc,pod", "-l", "annulus.dev/cluster=kv"]).await?;
@@ -83,8 +83,8 @@ async fn suggested_command_rebinds_volumes_after_claims_are_deleted_twice() -> a
     let waiting = kvc.get().await?.status.context("it has no status")?.waiting;
     run_as_told(
         waiting.iter().find(|reason| told(reason)).context("nothing is told")?,
-        "put these back with ",
-        ". To lose",
+        "rebind these with ",
+        ". To accept the loss",
     )
     .await?;
     kvc.settled(3, LIMIT).await?;

@@ -1,4 +1,4 @@
-//! What platform teams rely on: capacity that needs no attention, Secrets for charts, and a standby that is safe in any namespace.
+//! Features for platform teams: automatic capacity management, Secrets for charts, and a standby that is safe in any namespace.
 
 use crate::backups::{annulus, say};
 use crate::following::{CLAIM, has_phase, is};
@@ -86,11 +86,11 @@ async fn disk_use_is_reported_volumes_grow_and_a_cache_evicts() -> anyhow::Resul
     println!("{table}");
     ensure!(table.contains("DISK") && table.contains('%'), "no disk use is shown");
 
-    // The class cannot grow at first, and all of the status says so.
+    // The class cannot grow at first, and the whole status reports that consistently.
     let refused = kvc.until("degraded", LIMIT, |cluster| has_phase(cluster, "Degraded")).await?;
     println!("{:#?}", refused.status.as_ref().map(|status| &status.conditions));
     ensure!(is(&refused, "Degraded") && is(&refused, "Available") && !is(&refused, "Ready"), "see above");
-    // Claims may ask for more then, though nothing here enlarges the volumes.
+    // PVCs can then request more space, although nothing here expands the volumes.
     allow_expansion(true).await?;
     let requests = ["-n", "growing", "get", "pvc", "-o", "jsonpath={.items[*].spec.resources.requests.storage}"];
     let grown = eventually(async || {

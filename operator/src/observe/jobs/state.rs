@@ -39,7 +39,7 @@ pub(super) fn status(job: &Job, pod: Option<&Pod>, told: Option<JobStatus>, now:
         (None, _, Some(ended)) if ended.exit_code == 0 => (told.phase, said, None),
         (None, Some(pod), Some(ended)) => {
             let why = said.unwrap_or_else(|| why_ended(pod, ended));
-            (JobPhase::Waiting, Some(format!("it failed and is tried again: {why}")), None)
+            (JobPhase::Waiting, Some(format!("it failed and is being retried: {why}")), None)
         }
         (None, Some(pod), None) if phase(pod) == Some("Running") => (told.phase, said, None),
         _ => (JobPhase::Waiting, Some(why_not_started(pod)), None),
@@ -75,7 +75,7 @@ pub(super) fn has_ended(pod: &Pod) -> bool {
 fn lost(pod: &Pod) -> String {
     let host = pod.spec.as_ref().and_then(|spec| spec.node_name.as_deref()).unwrap_or("unknown");
     format!(
-        "its pod {} has to end and does not, since its host {host} does not answer. Once {host} is certainly off, delete it: kubectl delete node {host}",
+        "its pod {} is stuck terminating, because its host {host} is unreachable. Once you are sure that {host} is powered off, delete it: kubectl delete node {host}",
         pod.name_any()
     )
 }
@@ -93,11 +93,11 @@ fn terminated(pod: &Pod) -> Option<&ContainerStateTerminated> {
 
 fn why_failed(failed: &JobCondition, pod: Option<&Pod>, said: Option<String>) -> String {
     let in_short = || match failed.reason.as_deref() {
-        Some("DeadlineExceeded") => Some("it took too long, and was ended".to_owned()),
+        Some("DeadlineExceeded") => Some("it exceeded its deadline and was terminated".to_owned()),
         _ => None,
     };
     let of_pod = || pod.and_then(|pod| Some(why_ended(pod, terminated(pod)?)));
-    let of_job = || failed.message.clone().unwrap_or_else(|| "it gave no reason".to_owned());
+    let of_job = || failed.message.clone().unwrap_or_else(|| "no reason was reported".to_owned());
     said.or_else(in_short).or_else(of_pod).unwrap_or_else(of_job)
 }
 
@@ -109,10 +109,10 @@ fn why_ended(pod: &Pod, ended: &ContainerStateTerminated) -> String {
     let disrupted = status.and_then(|status| status.conditions.iter().flatten().find(is_disrupted));
     let evicted = status.and_then(|status: &PodStatus| status.message.clone());
     if ended.reason.as_deref() == Some("OOMKilled") {
-        return "its pod was killed, since it needed more memory than its limit".to_owned();
+        return "its pod was killed because it exceeded its memory limit".to_owned();
     }
     if let Some(why) = disrupted.and_then(|disrupted| disrupted.message.clone()).or(evicted) {
-        return format!("its pod was ended: {why}");
+        return format!("its pod was terminated: {why}");
     }
     let code = ended.exit_code;
     if code > SIGNALS {
@@ -121,8 +121,8 @@ fn why_ended(pod: &Pod, ended: &ContainerStateTerminated) -> String {
     let lines = || ended.message.as_deref().unwrap_or_default().lines().map(str::trim);
     let error = lines().find(|line| line.starts_with("error")).or_else(|| lines().next_back());
     match error.filter(|line| !line.is_empty() && !line.starts_with(['{', '<'])) {
-        Some(line) => format!("its program ended with code {code}: {line}"),
-        None => format!("its program ended with code {code}"),
+        Some(line) => format!("its process exited with code {code}: {line}"),
+        None => format!("its process exited with code {code}"),
     }
 }
 
@@ -131,14 +131,14 @@ fn why_not_started(pod: Option<&Pod>) -> String {
     let Some(status) = pod.and_then(|pod| pod.status.as_ref()) else { return "it has no pod yet".to_owned() };
     let mut containers = status.container_statuses.iter().flatten();
     if let Some(waiting) = containers.find_map(|container| container.state.as_ref()?.waiting.as_ref()) {
-        let reason = waiting.reason.as_deref().unwrap_or("its pod is being made");
+        let reason = waiting.reason.as_deref().unwrap_or("its pod is being created");
         return waiting
             .message
             .as_ref()
             .map_or_else(|| reason.to_owned(), |message| format!("{reason}: {message}"));
     }
     let unmet = status.conditions.iter().flatten().find(|condition| condition.status == "False");
-    unmet.and_then(|condition| condition.message.clone()).unwrap_or_else(|| "its pod is being made".to_owned())
+    unmet.and_then(|condition| condition.message.clone()).unwrap_or_else(|| "its pod is being created".to_owned())
 }
 
 #[cfg(test)]
@@ -189,12 +189,12 @@ mod tests {
             (json!({"exitCode": 137, "message": log}), "its pod was killed (signal 9)"),
             (
                 json!({"exitCode": 137, "reason": "OOMKilled", "message": log}),
-                "its pod was killed, since it needed more memory than its limit",
+                "its pod was killed because it exceeded its memory limit",
             ),
-            (json!({"exitCode": 1, "message": log}), "its program ended with code 1"),
+            (json!({"exitCode": 1, "message": log}), "its process exited with code 1"),
             (
                 json!({"exitCode": 2, "message": "error: unexpected argument '--x'\n\nUsage: x"}),
-                "its program ended with code 2: error: unexpected argument '--x'",
+                "its process exited with code 2: error: unexpected argument '--x'",
             ),
             (
                 json!({"exitCode": 1, "message": format!("{log}\n{}", r#"{"phase":"Failed","message":"no bucket"}"#)}),
@@ -203,7 +203,7 @@ mod tests {
         ] {
             let said = told(&json!({}), &pod("Failed", &terminated));
             assert_eq!(said.phase, JobPhase::Waiting);
-            assert_eq!(said.message, Some(format!("it failed and is tried again: {expected}")));
+            assert_eq!(said.message, Some(format!("it failed and is being retried: {expected}")));
             let failed = json!({"conditions": [{
                 "type": "Failed", "status": "True", "reason": "BackoffLimitExceeded", "message": "Job has reached it",
                 "lastTransitionTime": "2026-01-02T03:04:05Z",
