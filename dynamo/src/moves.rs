@@ -180,20 +180,25 @@ impl std::fmt::Display for Reason {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Connecting { member, partitions } => {
-                write!(f, "{member} is not yet reached by all nodes; {partitions} partitions wait to move to it")
+                write!(
+                    f,
+                    "{member} is not yet reachable from all nodes; {partitions} partitions are waiting to move to it"
+                )
             }
             Self::Copying { member, partitions, answers: true, why: None } => {
-                write!(f, "{member} copies {partitions} partitions")
+                write!(f, "{member} is copying {partitions} partitions")
             }
             Self::Copying { member, partitions, answers: true, why: Some(why) } => {
-                write!(f, "{member} copies {partitions} partitions; it is held up: {why}")
+                write!(f, "{member} is copying {partitions} partitions but is blocked: {why}")
             }
             Self::Copying { member, partitions, answers: false, .. } => {
-                write!(f, "{member} has {partitions} partitions to copy and does not answer")
+                write!(f, "{member} has {partitions} partitions to copy and is not responding")
             }
-            Self::Acknowledging { member, epoch } => write!(f, "{member} has yet to install ring epoch {epoch}"),
+            Self::Acknowledging { member, epoch } => {
+                write!(f, "{member} has not installed ring epoch {epoch} yet")
+            }
             Self::OldListsUnreachable { partitions } => {
-                write!(f, "too few old holders of {partitions} partitions answer to retire their lists")
+                write!(f, "too few old replicas of {partitions} partitions are reachable to complete the move")
             }
         }
     }
@@ -206,7 +211,7 @@ pub enum MoveError {
     #[error("the replication factor is zero; it must be at least 1")]
     NoReplicas,
     /// There are fewer members than replicas of each item.
-    #[error("{members} members cannot hold {n} replicas of each item; at least {n} are needed")]
+    #[error("{members} members cannot hold {n} replicas of each key; at least {n} are needed")]
     TooFewMembers {
         /// Desired members.
         members: usize,
@@ -217,6 +222,6 @@ pub enum MoveError {
     #[error("incarnation {0} is requested twice")]
     Twice(Uuid),
     /// The document is full: indices are 16 bits wide.
-    #[error("the ring has no index left for another member")]
+    #[error("the ring has no free index for another member")]
     NoIndex,
 }

@@ -23,7 +23,7 @@ pub struct HashKey(pub [u8; 16]);
 
 /// The text is not a valid hash key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a hash key is 32 hexadecimal digits")]
+#[error("a hash key must be 32 hexadecimal digits")]
 pub struct HashKeyError;
 
 /// Number of hash slots of Redis Cluster.

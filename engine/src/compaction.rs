@@ -156,7 +156,13 @@ impl Compactions {
             tree.compact_fully(store.watermark())?;
             self.full_compactions.fetch_add(1, Relaxed);
             let (name, bytes_after, took) = (tree.keyspace.name(), tree.keyspace.disk_space(), started.elapsed());
-            tracing::debug!(tree = &**name, bytes_before, bytes_after, ?took, "compacted a tree fully");
+            tracing::debug!(
+                tree = &**name,
+                bytes_before,
+                bytes_after,
+                ?took,
+                "completed a full compaction of a tree"
+            );
             (Instant::now(), Instant::now() + took)
         } else {
             (Instant::now() + POSTPONED_FOR, Instant::now() + POSTPONED_FOR)

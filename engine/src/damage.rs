@@ -61,7 +61,7 @@ pub(super) fn note(directory: &Path, what: &str) {
         file.sync_all()
     });
     if let Err(error) = written {
-        tracing::warn!(%error, "cannot note that the stored data is damaged");
+        tracing::warn!(%error, "cannot record that the stored data is corrupt");
     }
 }
 

@@ -209,10 +209,10 @@ pub enum EngineError {
     /// Acknowledged data is missing or corrupt. The remaining data was neither opened nor changed, and must not be served as if
     /// it were complete. The process can stay up, report the corruption, and discard the data once other replicas have all of it
     /// (`DataDirectory::renew`).
-    #[error("the stored data is damaged: {0}")]
+    #[error("the stored data is corrupt: {0}")]
     Damaged(String),
     /// A key is empty or longer than [`KEY_BYTES_MAX`]. Nothing was written.
-    #[error("a key has {bytes} bytes; the storage engine takes 1 to {KEY_BYTES_MAX}")]
+    #[error("a key has {bytes} bytes; the storage engine accepts 1 to {KEY_BYTES_MAX}")]
     KeyLength {
         /// The length of the key.
         bytes: usize,

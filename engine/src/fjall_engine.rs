@@ -97,7 +97,7 @@ impl FjallEngine {
     fn try_open(directory: &Path, options: &FjallOptions) -> Result<Self, Fault> {
         let failed = |error: io::Error| Fault::Io(error.to_string());
         if Self::is_absent(directory) {
-            open::create(directory).map_err(|error| Fault::Io(format!("creating it: {error}")))?;
+            open::create(directory).map_err(|error| Fault::Io(format!("creating the database: {error}")))?;
         }
         if let Some(torn) = inspection::inspect(directory)? {
             tracing::warn!(journal_bytes_left = torn.at, "discarding an incomplete last commit");
@@ -109,7 +109,7 @@ impl FjallEngine {
         keep_spare_room(directory, read_only_below.is_none());
         let write_buffer_bytes = match read_only_below {
             Some(needed) => {
-                tracing::warn!(free, needed, "no disk space for compaction: data can only be read");
+                tracing::warn!(free, needed, "no disk space for compaction: the data is read-only");
                 u64::MAX
             }
             None => options.write_buffer_bytes.max(WRITE_BUFFER_BYTES_MIN),
@@ -174,7 +174,7 @@ impl FjallEngine {
             if !self.has_reported_missing_space.swap(true, Relaxed) {
                 tracing::warn!(
                     missing_bytes,
-                    "the split into shards waits for disk space; add nodes, delete keys or enlarge the volume"
+                    "not enough disk space to split the store into shards; add nodes, delete keys or expand the volume"
                 );
             }
             return;
@@ -186,7 +186,7 @@ impl FjallEngine {
             split::run(&store, &compactions)
         };
         if let Err(error) = self.store.lifecycle.spawn(Role::Splitter, split) {
-            tracing::error!(%error, "cannot start splitting the store; it is retried at the next start");
+            tracing::error!(%error, "cannot start splitting the store; will retry at the next start");
         }
     }
 

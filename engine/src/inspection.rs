@@ -54,7 +54,7 @@ pub(super) fn inspect(directory: &Path) -> Result<Option<TornCommit>, Fault> {
     let tables = inspect_keyspaces(&directory.join("keyspaces"), synced.is_some(), &shards)?;
     let torn = inspect_journals(directory, synced)?;
     if let Some(damage) = damage::noted(directory) {
-        tracing::warn!(%damage, tables = tables.len(), "reading all tables, since stored data was damaged");
+        tracing::warn!(%damage, tables = tables.len(), "verifying all tables because corruption was detected earlier");
         read_tables(tables, &damage)?;
     }
     Ok(torn)

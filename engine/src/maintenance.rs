@@ -107,7 +107,7 @@ impl Maintenance {
         }
         match self.read_only_below_bytes {
             Some(bytes) if free_bytes >= bytes + REOPEN_BYTES => {
-                store.lifecycle.fail("the disk has space again", false)
+                store.lifecycle.fail("disk space is available again", false)
             }
             Some(_) => {}
             None => {

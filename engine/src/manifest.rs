@@ -30,7 +30,7 @@ pub(super) fn newest_list(keyspace: &Path) -> Result<(u64, u128), Fault> {
     let current = fs::read(&path).map_err(failed(&path))?;
     let mut fields = current.as_slice();
     let (Ok(number), Ok(checksum)) = (fields.try_get_u64_le(), fields.try_get_u128_le()) else {
-        return Err(Fault::Damaged(format!("{} is cut off", path.display())));
+        return Err(Fault::Damaged(format!("{} is truncated", path.display())));
     };
     Ok((number, checksum))
 }

@@ -59,7 +59,7 @@ pub(super) fn open(
     let corrupt = |what: &str| Fault::Damaged(format!("{}: {what}", directory.display()));
     // fjall panics on some kinds of corrupt files.
     match catch_unwind(AssertUnwindSafe(open)).map_err(|_| corrupt("the storage engine panicked"))? {
-        Ok(opened) => opened.ok_or_else(|| corrupt("a shard or the record of the layout is missing")),
+        Ok(opened) => opened.ok_or_else(|| corrupt("a shard or the layout record is missing")),
         Err(error) if is_damage(&error) => Err(corrupt(&error.to_string())),
         Err(error) => Err(Fault::Io(format!("{}: {error}", directory.display()))),
     }

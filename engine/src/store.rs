@@ -341,7 +341,7 @@ impl Store {
     /// Converts a read error. If it indicates corruption, marks the engine as broken and makes the next start verify all tables.
     pub(super) fn unreadable(&self, error: &fjall::Error) -> EngineError {
         if is_damage(error) && self.lifecycle.set_broken() {
-            tracing::error!(%error, "stored data cannot be read; all of it is checked at the next start");
+            tracing::error!(%error, "stored data cannot be read; all data will be verified at the next start");
             damage::note(&self.directory, &format!("stored data could not be read: {error}"));
         }
         EngineError::Read(error.to_string())

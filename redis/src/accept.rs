@@ -110,7 +110,7 @@ pub async fn serve<I, IO>(
     server.clients.stop_all();
     let ended = tokio::time::timeout(drain_timeout, async { while connections.join_next().await.is_some() {} });
     if ended.await.is_err() {
-        tracing::warn!(connections = connections.len(), "closing RESP connections that did not end in time");
+        tracing::warn!(connections = connections.len(), "closing RESP connections that did not finish in time");
         connections.shutdown().await;
     }
 }

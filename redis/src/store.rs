@@ -329,10 +329,10 @@ pub struct Overview {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RequestError {
     /// The node has received no ring yet. Nothing was read or written.
-    #[error("this node has no ring yet; it serves as soon as it gets one")]
+    #[error("this node has no ring yet; it will serve requests once it receives one")]
     NoRing,
     /// Too few replicas responded. A write may have been stored on some of them, and may still become visible.
-    #[error("{got} of {need} needed replicas answered; missing: {missing}")]
+    #[error("{got} of {need} required replicas responded; missing: {missing}")]
     Unavailable {
         /// Number of replicas that responded.
         got: usize,
@@ -366,7 +366,7 @@ pub enum RequestError {
     /// The key has the maximum number of concurrent values. Nothing was written. Read and merge them, and put the result with the
     /// context.
     #[error(
-        "the key has {siblings} concurrent values, the most allowed; get them, merge and put with the context"
+        "the key has {siblings} concurrent values, the maximum; get them, merge them and put the result with the context"
     )]
     TooManySiblings {
         /// The number of concurrent values.

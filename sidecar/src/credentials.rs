@@ -82,7 +82,8 @@ impl Credentials {
         };
         let mut addresses = self.addresses.clone();
         if addresses.is_empty() {
-            let host = read("host")?.with_context(|| format!("there is no host in {}", self.folder.display()))?;
+            let host = read("host")?
+                .with_context(|| format!("the file 'host' is missing in {}", self.folder.display()))?;
             addresses.push(format!("{host}:{}", read("port")?.unwrap_or_else(|| PORT.to_owned())));
         }
         let mut logins = Vec::new();
@@ -90,12 +91,12 @@ impl Credentials {
             logins.push(Login { user: read("user")?.unwrap_or_else(|| String::from("default")), password });
         }
         if let Some(token) = read("token")? {
-            let user = account_of(token.as_bytes()).context("the token is none of a service account")?;
+            let user = account_of(token.as_bytes()).context("the token is not a service account token")?;
             logins.push(Login { user, password: token });
         }
         let authorities = read("ca.crt")?;
         let authorities =
-            authorities.with_context(|| format!("there is no ca.crt in {}", self.folder.display()))?;
+            authorities.with_context(|| format!("the file 'ca.crt' is missing in {}", self.folder.display()))?;
         Ok(Access { addresses, logins, tls: self.trust(authorities)? })
     }
 

@@ -83,8 +83,8 @@ impl Sidecar {
     pub async fn listen(arguments: Arguments) -> anyhow::Result<Self> {
         if arguments.pod_ip.is_some() && arguments.pod_ip == arguments.host_ip {
             bail!(
-                "the pod uses the network of its host, where every process could use the store without a login; remove \
-                 hostNetwork from the pod, or connect to the store directly"
+                "the pod uses the host network, so any process on the host could access the store without \
+                 authentication; remove hostNetwork from the pod, or connect to the store directly"
             );
         }
         Ok(Self {
@@ -100,15 +100,10 @@ impl Sidecar {
     pub fn metrics(&self) -> Registry {
         let mut registry = Registry::default();
         let Metrics { open, accepted, failed } = &self.metrics;
-        registry.register(
-            "annulus_sidecar_connections",
-            "Connections of applications that are open",
-            open.clone(),
-        );
-        let help = "Connections of applications that were accepted";
+        registry.register("annulus_sidecar_connections", "Open application connections", open.clone());
+        let help = "Application connections accepted";
         registry.register("annulus_sidecar_connections_accepted", help, accepted.clone());
-        let help =
-            "Connections of applications that got an error, since no node could be used or there were too many";
+        let help = "Application connections that failed because no node was available or there were too many";
         registry.register("annulus_sidecar_connections_failed", help, failed.clone());
         registry
     }
@@ -149,7 +144,7 @@ impl Sidecar {
             }
         }
         drop(self.incoming);
-        tracing::info!(connections = connections.len(), "stopping: completing commands under way");
+        tracing::info!(connections = connections.len(), "stopping: completing commands in progress");
         let ended = async { while connections.join_next().await.is_some() {} };
         let _ = tokio::time::timeout(STOP_TIMEOUT, ended).await;
     }

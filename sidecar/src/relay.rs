@@ -58,7 +58,7 @@ pub async fn serve(mut application: TcpStream, store: &Store) -> bool {
         };
         let goes_on = match next {
             Next::GoOn => true,
-            Next::Refuse => refuse(&mut application, &session, "a node has stopped before it answered").await,
+            Next::Refuse => refuse(&mut application, &session, "a node stopped before it replied").await,
             Next::End => false,
         };
         if !goes_on {
@@ -82,7 +82,7 @@ async fn refuse(application: &mut TcpStream, session: &Mutex<Session>, reason: &
     }
     let refused = session.lock().refuse();
     let reason = reason.replace(['\r', '\n'], " ");
-    let refusal = format!("-CLUSTERDOWN the store cannot be used; nothing was written: {reason}\r\n");
+    let refusal = format!("-CLUSTERDOWN the store is unavailable; nothing was written: {reason}\r\n");
     let told = async {
         for _ in 0..refused.unwrap_or(1) {
             application.write_all(refusal.as_bytes()).await?;
@@ -119,10 +119,10 @@ async fn agree(node: &mut Node, session: &Mutex<Session>) -> anyhow::Result<()> 
         anew.note_requests(&agreements, Instant::now());
         while anew.is_waiting() {
             let bytes = node.stream.read(&mut buffer).await?;
-            ensure!(bytes > 0, "the node has closed the connection");
+            ensure!(bytes > 0, "the node closed the connection");
             anew.note_replies(&buffer[..bytes], Instant::now());
         }
-        ensure!(anew.agreements() == agreements, "it refuses what another node has agreed to, such as a login");
+        ensure!(anew.agreements() == agreements, "the node rejects what another accepted, such as a login");
         Ok(())
     };
     tokio::time::timeout(WAIT_MAX, agreed).await?

@@ -131,7 +131,7 @@ impl Store {
                 Ok(node) => {
                     let outage = std::mem::take(&mut *self.outage.lock());
                     if outage.pause > PAUSE_MIN {
-                        tracing::info!("the store can be used again");
+                        tracing::info!("the store is available again");
                     }
                     return node;
                 }
@@ -143,14 +143,14 @@ impl Store {
     /// Returns why the last connection attempt failed.
     pub fn reason(&self) -> String {
         let reason = self.outage.lock().reason.clone();
-        if reason.is_empty() { String::from("it does not answer") } else { reason }
+        if reason.is_empty() { String::from("it is not responding") } else { reason }
     }
 
     fn note_failure(&self, reason: String, has_turn: bool) {
         let mut outage = self.outage.lock();
         outage.attempts += 1;
         if has_turn && outage.pause == PAUSE_MIN {
-            tracing::warn!(error = reason, "the store cannot be used; trying again");
+            tracing::warn!(error = reason, "the store is unavailable; retrying");
         }
         outage.pause = if has_turn { outage.pause * 2 } else { outage.pause }.clamp(PAUSE_MIN, PAUSE_MAX);
         outage.reason = reason;
@@ -174,7 +174,10 @@ impl Store {
         let Ok(access) = self.credentials.access() else { return };
         let renewing = async {
             // `RESET` clears all connection state, including authentication.
-            ensure!(ask(&mut node.stream, &request(&["RESET"])).await? == "+RESET\r\n", "it has an earlier reply");
+            ensure!(
+                ask(&mut node.stream, &request(&["RESET"])).await? == "+RESET\r\n",
+                "the connection has an unread reply"
+            );
             log_in(&mut node.stream, &access.logins).await
         };
         if let Ok(Ok(login)) = tokio::time::timeout(CONNECT_TIMEOUT, renewing).await {
@@ -203,7 +206,7 @@ impl Store {
         let access = self.credentials.access()?;
         let (name, address) = self.choose(&access.addresses).await?;
         let connected = tokio::time::timeout(CONNECT_TIMEOUT, self.open(&access, name, address)).await;
-        let connected = connected.unwrap_or_else(|_| bail!("no answer within {CONNECT_TIMEOUT:?}"));
+        let connected = connected.unwrap_or_else(|_| bail!("no response within {CONNECT_TIMEOUT:?}"));
         if connected.is_err() {
             self.avoid_address(address);
         }
@@ -213,7 +216,7 @@ impl Store {
     /// Returns the next address to try, with the name that resolved to it. Nodes that have failed come last.
     async fn choose<'a>(&self, names: &'a [String]) -> anyhow::Result<(&'a str, SocketAddr)> {
         let attempt = self.attempts.fetch_add(1, Relaxed);
-        let mut last = Err(anyhow::anyhow!("the name has no address"));
+        let mut last = Err(anyhow::anyhow!("the name does not resolve to an address"));
         for place in 0..names.len() {
             let name = names[(attempt + place) % names.len()].as_str();
             let found: Vec<_> = match lookup_host(name).await {
@@ -282,7 +285,7 @@ async fn log_in(node: &mut TlsStream<TcpStream>, logins: &[Login]) -> anyhow::Re
             Some(refusal) => refusals.push(refusal.trim_end().to_owned()),
         }
     }
-    bail!("the login is refused: {}", refusals.join("; "))
+    bail!("authentication failed: {}", refusals.join("; "))
 }
 
 /// Encodes a RESP request.
@@ -297,8 +300,8 @@ async fn ask(node: &mut TlsStream<TcpStream>, request: &str) -> anyhow::Result<S
     node.flush().await?;
     let mut reply = Vec::new();
     while !reply.ends_with(b"\r\n") {
-        ensure!(reply.len() < REPLY_BYTES_MAX, "its reply is too long");
-        ensure!(node.read_buf(&mut reply).await? > 0, "the node has closed the connection");
+        ensure!(reply.len() < REPLY_BYTES_MAX, "the node's reply is too long");
+        ensure!(node.read_buf(&mut reply).await? > 0, "the node closed the connection");
     }
     Ok(String::from_utf8_lossy(&reply).into_owned())
 }

@@ -25,13 +25,13 @@ pub struct Certificate {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 pub enum NotYet {
     /// There is no report.
-    #[error("its node does not answer")]
+    #[error("its node is not responding")]
     NoAnswer,
     /// The report came from a node of another cluster.
     #[error("its node belongs to another cluster")]
     OtherCluster,
     /// The report came from a node with a different data directory.
-    #[error("another volume answers in its place")]
+    #[error("its node is running with a different volume")]
     OtherIncarnation,
     /// The node has not installed the current ring.
     #[error("it is at ring epoch {installed}, not {current}")]
@@ -54,7 +54,7 @@ pub enum NotYet {
         hints: u64,
     },
     /// The node has data that it must still hand off.
-    #[error("it still hands over {partitions} partitions")]
+    #[error("it is still handing off {partitions} partitions")]
     Leftover {
         /// Number of partitions to hand off.
         partitions: u32,

@@ -147,7 +147,7 @@ pub enum Outcome {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     /// The key holds another type.
-    #[error("the key holds another kind of value")]
+    #[error("the key holds a different type of value")]
     WrongKind,
     /// The value to increment is not an integer.
     #[error("the value is not an integer or out of range")]

@@ -41,13 +41,13 @@ const VALUE_BYTES_MIN: usize = 9;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CodecError {
     /// The version byte is unknown: the input has another format, or is not an object.
-    #[error("version {0} of the format is unknown")]
+    #[error("unknown format version {0}")]
     Version(u8),
     /// The input ends too early, or a length in it is too large.
-    #[error("the input ends before the object does")]
+    #[error("the object is truncated")]
     Truncated,
     /// This number of bytes follows the object.
-    #[error("{0} bytes follow the object")]
+    #[error("{0} trailing bytes after the object")]
     Trailing(usize),
     /// No encoder produces this input: actors are out of order, a counter is zero or below its number of values, flags are
     /// unknown, or a varint is overlong or exceeds 64 bits.

@@ -26,10 +26,10 @@ pub enum ContextError {
         bytes_max: usize,
     },
     /// The input was not produced by [`Context::encode`], or is corrupt.
-    #[error("not a context: {0}")]
+    #[error("invalid context: {0}")]
     Malformed(#[from] CodecError),
     /// A counter is implausibly large.
-    #[error("not a context: {0} events of one actor")]
+    #[error("invalid context: {0} events of one actor")]
     Counter(u64),
 }
 

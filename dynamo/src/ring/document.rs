@@ -17,13 +17,13 @@ use uuid::Uuid;
 #[derive(Debug, thiserror::Error)]
 pub enum DocumentError {
     /// The text is not JSON of the right shape.
-    #[error("the ring document is not readable: {0}")]
+    #[error("cannot parse the ring document: {0}")]
     Json(#[from] serde_json::Error),
     /// The number of partitions is not a power of two between 16 and 16384.
     #[error("the ring document has {0} partitions; it must be a power of two between 16 and 16384")]
     PartitionCount(usize),
     /// A partition's lists could not be parsed.
-    #[error("partition {partition} of the ring document is not readable: {text:?}")]
+    #[error("cannot parse partition {partition} of the ring document: {text:?}")]
     Placement {
         /// The partition's number.
         partition: usize,
@@ -31,7 +31,7 @@ pub enum DocumentError {
         text: String,
     },
     /// A list contains an unknown or duplicate member.
-    #[error("partition {partition} of the ring document names member {member}, unknown or twice in one list")]
+    #[error("partition {partition} of the ring document lists member {member}, which is unknown or a duplicate")]
     Member {
         /// The partition's number.
         partition: usize,
@@ -42,7 +42,7 @@ pub enum DocumentError {
     #[error("the members of the ring document are not in ascending order")]
     MemberOrder,
     /// n, r or w is zero, or r or w is above n.
-    #[error("the quorums n={n}, r={r}, w={w} cannot work: 1 ≤ r ≤ n and 1 ≤ w ≤ n")]
+    #[error("invalid quorums n={n}, r={r}, w={w}: they must satisfy 1 ≤ r ≤ n and 1 ≤ w ≤ n")]
     Quorums {
         /// Replication factor.
         n: u8,
@@ -53,11 +53,11 @@ pub enum DocumentError {
     },
     /// The data level is unknown, which means that a newer operator has published the document.
     #[error(
-        "the ring document has level {0}; this version reads up to {LEVEL_NEWEST}: use the newer version again"
+        "the ring document has level {0}, but this version supports up to {LEVEL_NEWEST}: use the newer version again"
     )]
     Level(u32),
     /// The target does not name one known owner for each partition.
-    #[error("the target of the ring document does not fit its partitions and members")]
+    #[error("the target of the ring document does not match its partitions and members")]
     Target,
 }
 

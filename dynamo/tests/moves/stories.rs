@@ -22,7 +22,7 @@ fn new_ring_is_active_without_pending_moves() {
 fn too_few_members_or_replicas_are_refused_with_actionable_errors() {
     let refusal =
         |desired: &DesiredRing| moves::create(Uuid::nil(), HashKey([0; 16]), desired).unwrap_err().to_string();
-    let too_few = "2 members cannot hold 3 replicas of each item; at least 3 are needed";
+    let too_few = "2 members cannot hold 3 replicas of each key; at least 3 are needed";
     assert_eq!(refusal(&desired(0..2)), too_few);
     let none = Quorums { n: 0, r: 0, w: 0, sloppy: true };
     let none = DesiredRing { quorums: none, ..desired(0..2) };
@@ -123,7 +123,7 @@ fn move_waits_for_new_replica_and_reports_its_name() {
     let Step::Wait(reasons) = moves::advance(&ring, &desired(0..4), &reports).unwrap() else {
         panic!("nothing is synced yet")
     };
-    assert!(reasons[0].to_string().ends_with("partitions; it is held up: its disk is full"), "{}", reasons[0]);
+    assert!(reasons[0].to_string().ends_with("partitions but is blocked: its disk is full"), "{}", reasons[0]);
     nodes.installed.remove(&incarnation(3));
     let Step::Wait(reasons) = nodes.advance(&ring, &desired(0..4)) else { panic!("the new holder is silent") };
     assert!(matches!(reasons.as_slice(), [Reason::Copying { answers: false, .. }]), "{reasons:?}");

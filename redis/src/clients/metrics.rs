@@ -211,12 +211,12 @@ impl Operation {
 
 impl Collector for FrontMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder) -> Result<(), fmt::Error> {
-        let help = "Requests that failed after they were understood";
+        let help = "Requests that were parsed successfully but failed";
         let mut family = encoder.encode_descriptor("annulus_request_errors", help, None, MetricType::Counter)?;
         for (labels, operation) in self.operations() {
             ConstCounter::new(operation.errors.load(Relaxed)).encode(family.encode_family(&labels)?)?;
         }
-        let help = "Time from a request being read to its reply being ready";
+        let help = "Time from reading a request until its reply is ready";
         let mut family =
             encoder.encode_descriptor("annulus_request_duration_seconds", help, None, MetricType::Histogram)?;
         for (labels, operation) in self.operations() {
@@ -228,16 +228,24 @@ impl Collector for FrontMetrics {
             family.encode_family(&labels)?.encode_histogram::<NoLabelSet>(seconds, count, &buckets, None)?;
         }
         let counters = [
-            ("annulus_resp_commands_refused", "RESP commands refused before they ran", &self.refused),
+            ("annulus_resp_commands_refused", "RESP commands rejected before execution", &self.refused),
             (
                 "annulus_resp_non_atomic_execs",
                 "EXECs that exceeded the limits of one transaction and executed slot by slot",
                 &self.non_atomic_execs,
             ),
             ("annulus_resp_connections_accepted", "RESP connections accepted", &self.accepted),
-            ("annulus_resp_connections_refused", "Connections over the limit, RESP and gRPC", &self.turned_away),
+            (
+                "annulus_resp_connections_refused",
+                "RESP and gRPC connections rejected because of the connection limit",
+                &self.turned_away,
+            ),
             ("annulus_logins_failed", "Logins with a wrong name or password", &self.audit.failed_logins),
-            ("annulus_connections_revoked", "Connections closed because of a changed user", &self.audit.revoked),
+            (
+                "annulus_connections_revoked",
+                "Connections closed because their user was changed or revoked",
+                &self.audit.revoked,
+            ),
             (
                 "annulus_connections_stalled",
                 "Connections closed because the client stalled, or held memory that others needed",
@@ -252,9 +260,9 @@ impl Collector for FrontMetrics {
         }
         let held_bytes = i64::try_from(self.memory.held_bytes()).unwrap_or(i64::MAX);
         let gauges = [
-            ("annulus_resp_connections", "RESP connections open", self.connections.load(Relaxed)),
-            ("annulus_grpc_connections", "gRPC connections open", self.grpc_connections.load(Relaxed)),
-            ("annulus_client_bytes", "Bytes held for requests and replies of clients", held_bytes),
+            ("annulus_resp_connections", "Open RESP connections", self.connections.load(Relaxed)),
+            ("annulus_grpc_connections", "Open gRPC connections", self.grpc_connections.load(Relaxed)),
+            ("annulus_client_bytes", "Bytes of memory used for client requests and replies", held_bytes),
         ];
         for (name, help, value) in gauges {
             ConstGauge::new(value).encode(encoder.encode_descriptor(name, help, None, MetricType::Gauge)?)?;

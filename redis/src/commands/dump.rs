@@ -57,7 +57,7 @@ pub(crate) async fn restore(store: &Store<'_>, arguments: &[Bytes]) -> Result<Re
         return Err(BAD_DATA);
     }
     if value.has_expiring_fields() && store.level() < LEVEL_EXPIRING_FIELDS {
-        let what = String::from("restore of fields that expire");
+        let what = String::from("restore of expiring fields");
         return Err(CommandError::Unsupported { what, reason: unsupported::EXPIRING_FIELDS });
     }
     let now_ms = store.now_ms();

@@ -70,7 +70,7 @@ pub(crate) async fn memory(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
     if !arguments[1].eq_ignore_ascii_case(b"usage") {
         return Err(CommandError::Unsupported {
             what: format!("memory {}", shown(arguments.get(1)).to_ascii_lowercase()),
-            reason: "is not offered: /metrics tells how much memory a node uses",
+            reason: "is not available: see /metrics for a node's memory usage",
         });
     }
     let key = match &arguments[2..] {

@@ -46,7 +46,7 @@ pub(crate) async fn object(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
         },
         (b"idletime", _) => Err(CommandError::Unsupported {
             what: String::from("object idletime"),
-            reason: "is not offered: nothing is written when a key is read, not even when it was",
+            reason: "is not available: reads do not record an access time",
         }),
         _ => help::or_unknown("OBJECT", arguments),
     }

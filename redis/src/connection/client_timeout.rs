@@ -33,10 +33,10 @@ pub(crate) enum Stall {
     #[error("the client did not read its replies in time")]
     Replies,
     /// It is not reading its replies, and has sent more requests than there is memory for.
-    #[error("the client sent more requests than there is memory for before it read their replies")]
+    #[error("the client exceeded its memory limit by sending requests without reading the replies")]
     RepliesWithoutMemory,
     /// It is not reading its messages, and some have been lost.
-    #[error("the client did not read the messages of its subscriptions in time")]
+    #[error("the client did not read its Pub/Sub messages in time")]
     Messages,
 }
 

@@ -31,7 +31,7 @@ pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(5);
 pub(super) const WAIT_DIVISOR: u32 = 5;
 
 const CLIENTS_FULL: RequestError =
-    RequestError::Overloaded("other clients have yet to take their replies, and there is no memory for more");
+    RequestError::Overloaded("client memory is full of replies that other clients have not read yet");
 
 /// The memory accounting of one connection.
 pub(super) struct Budget {

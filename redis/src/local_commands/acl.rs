@@ -52,7 +52,7 @@ pub(crate) fn answer(server: &Server, session: &Session, arguments: &[Bytes]) ->
         (b"setuser" | b"deluser" | b"load" | b"save" | b"log", _) => {
             return Err(CommandError::Unsupported {
                 what: format!("acl {}", shown(arguments.get(1)).to_ascii_lowercase()),
-                reason: "is not offered: users come from the file that the cluster's Secret holds",
+                reason: "is not available: users are defined by the ACL file in the cluster's Secret",
             });
         }
         _ => return help::or_unknown("ACL", arguments),

@@ -98,7 +98,7 @@ fn names(view: &RingView, members: &[MemberIndex]) -> Reply {
 
 fn help() -> Reply {
     let lines = [
-        "ANNULUS CONSISTENCY [DEFAULT | r w STRICT | r w SLOPPY]: how this connection reads and writes.",
+        "ANNULUS CONSISTENCY [DEFAULT | r w STRICT | r w SLOPPY]: this connection's read and write quorums.",
         "ANNULUS GET key: all concurrent values and their context.",
         "ANNULUS RING: epoch, quorums and members.",
         "ANNULUS WHERE key: partition, preference list and fallbacks.",

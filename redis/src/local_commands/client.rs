@@ -68,7 +68,7 @@ pub(crate) fn answer(
         (b"help", []) => Ok(help()),
         (b"pause", [_, ..]) => Err(CommandError::Unsupported {
             what: String::from("client pause"),
-            reason: "is not offered: what one client asks for does not hold up others",
+            reason: "is not available: one client may not block others",
         }),
         (
             b"kill" | b"pause" | b"unpause" | b"tracking" | b"caching" | b"id" | b"info" | b"getname" | b"setname"
@@ -197,19 +197,19 @@ fn help() -> Reply {
     let lines = [
         "CLIENT <subcommand> [<arg> ...]. Subcommands are:",
         "GETNAME, SETNAME <name>, SETINFO <LIB-NAME|LIB-VER> <value>",
-        "    What this connection says of itself.",
+        "    Get or set the name of this connection, or set its library information.",
         "ID, INFO, LIST [<filter> <value> ...]",
-        "    This connection, and those of all nodes.",
+        "    Describe this connection, or list the connections of all nodes.",
         "KILL <ip:port>, KILL <filter> <value> [<filter> <value> ...]",
-        "    End connections after the commands they have sent. Filters are ID, TYPE, USER, ADDR, LADDR, MAXAGE, SKIPME.",
+        "    Close connections after the commands they have sent. Filters are ID, TYPE, USER, ADDR, LADDR, MAXAGE, SKIPME.",
         "NO-EVICT <ON|OFF>, NO-TOUCH <ON|OFF>",
-        "    Accepted, without effect.",
+        "    Accepted, but ignored.",
         "REPLY <ON|OFF|SKIP>",
-        "    Which replies are sent.",
+        "    Control whether replies are sent.",
         "TRACKING <ON|OFF> [REDIRECT <id>] [BCAST [PREFIX <prefix> ...]] [OPTIN] [OPTOUT] [NOLOOP], CACHING <YES|NO>, TRACKINGINFO",
-        "    What this client keeps copies of. It is told to forget each after a second.",
+        "    Control client-side caching. Each cached key is invalidated after one second.",
         "UNBLOCK <id> [TIMEOUT|ERROR]",
-        "    End what a connection waits for.",
+        "    Unblock a connection that is waiting in a blocking command.",
     ];
     Reply::Array(lines.into_iter().map(Reply::Status).collect())
 }

@@ -52,7 +52,7 @@ pub(crate) fn answer(server: &Server, client: &Client, arguments: &[Bytes]) -> R
         }
         (b"links" | b"slot-stats" | b"count-failure-reports", _) => Err(CommandError::Unsupported {
             what: format!("cluster {}", shown(arguments.get(1)).to_ascii_lowercase()),
-            reason: "is not offered: /metrics and /ui tell about the ring and who can be reached",
+            reason: "is not available: see /metrics and /ui for the ring and which nodes are reachable",
         }),
         (
             b"addslots" | b"addslotsrange" | b"bumpepoch" | b"delslots" | b"delslotsrange" | b"failover"
@@ -61,7 +61,7 @@ pub(crate) fn answer(server: &Server, client: &Client, arguments: &[Bytes]) -> R
             _,
         ) => Err(CommandError::Unsupported {
             what: format!("cluster {}", shown(arguments.get(1)).to_ascii_lowercase()),
-            reason: "is not offered: the ring is made by the operator, from the KeyValueCluster resource",
+            reason: "is not available: the operator manages the ring, based on the KeyValueCluster resource",
         }),
         _ => help::or_unknown("CLUSTER", arguments),
     }

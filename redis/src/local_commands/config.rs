@@ -119,9 +119,9 @@ const SLOW_LOG_LENGTH: &str = "slowlog-max-len";
 /// The enabled classes of keyspace events, for the whole cluster.
 const NOTIFICATIONS: &str = "notify-keyspace-events";
 const UNKNOWN_CLASS: &str =
-    "Invalid event class character. Use 'Ag$lshzxetdKE'; there are no events of new or missing keys";
+    "Invalid event class character. Use 'Ag$lshzxetdKE'; new-key and key-miss events are not supported";
 
-const CONFIGURED_ELSEWHERE: &str = "is not offered: a cluster is configured by its KeyValueCluster resource";
+const CONFIGURED_ELSEWHERE: &str = "is not available: a cluster is configured by its KeyValueCluster resource";
 
 /// Redis's encoding thresholds for small collections, with its defaults.
 const WITHOUT_EFFECT: [(&str, &str); 14] = [

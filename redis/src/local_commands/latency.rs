@@ -23,7 +23,7 @@ pub(crate) fn answer(server: &Server, arguments: &[Bytes]) -> Result<Reply, Comm
         (b"reset", _) => Ok(Reply::Integer(0)),
         (b"doctor" | b"graph", _) => Err(CommandError::Unsupported {
             what: format!("latency {}", shown(arguments.get(1)).to_ascii_lowercase()),
-            reason: "is not offered: /metrics has histograms of every command",
+            reason: "is not available: /metrics has histograms for every command",
         }),
         _ => help::or_unknown("LATENCY", arguments),
     }

@@ -161,7 +161,7 @@ fn modules(arguments: &[Bytes]) -> Result<Reply, CommandError> {
         [list] if list.eq_ignore_ascii_case(b"list") => Ok(Reply::Array(Vec::new())),
         [subcommand, ..] => Err(CommandError::Unsupported {
             what: format!("module {}", shown(Some(subcommand)).to_ascii_lowercase()),
-            reason: "is not offered: a node runs no code but its own",
+            reason: "is not available: nodes do not load modules",
         }),
         [] => Err(CommandError::Syntax),
     }
@@ -173,7 +173,7 @@ fn monitor(server: &Server, client: &Client, session: &mut Session) -> Result<Re
         return Err(CommandError::Fixed("NOPERM MONITOR needs read access to all databases, keys and channels"));
     }
     if client.sidecar.load(std::sync::atomic::Ordering::Relaxed) {
-        let reason = "is not offered through a sidecar: connect to a node";
+        let reason = "is not available through a sidecar: connect to a node";
         return Err(CommandError::Unsupported { what: String::from("monitor"), reason });
     }
     session.is_monitor = true;

@@ -35,14 +35,14 @@ pub(crate) enum CommandError {
     #[error("{}", refusal_text(.0))]
     Refused(Refusal),
     /// On every attempt, another client wrote the key between the read and the write. Nothing was written.
-    #[error("TRYAGAIN others write the key at the same time; nothing was written")]
+    #[error("TRYAGAIN conflict with concurrent writes to the key; nothing was written")]
     Contended,
     /// Some pages that a collection's key refers to were not found. Outside a transaction, the collection changed while its pages
     /// were being read. Inside one, the pages have yet to be loaded. Nothing was written.
-    #[error("TRYAGAIN the collection has changed while it was read")]
+    #[error("TRYAGAIN the collection changed while it was being read")]
     MissingPages,
     /// The connection closes without a reply to this command, so no client sees this error. Nothing was written.
-    #[error("CLUSTERDOWN the node stops")]
+    #[error("CLUSTERDOWN the node is shutting down")]
     Unanswered,
     /// Keys that must be accessed atomically are in different hash slots. Nothing was written.
     #[error("CROSSSLOT Keys in request don't hash to the same slot")]
@@ -60,7 +60,7 @@ pub(crate) enum CommandError {
     #[error("ERR invalid cursor")]
     Cursor,
     /// The reply would exceed the connection's limit on unread replies.
-    #[error("ERR reply too large (over {bytes_max} bytes, the most a connection may have untaken)")]
+    #[error("ERR reply too large (over {bytes_max} bytes, the limit for a connection's unread replies)")]
     ReplyTooLarge {
         /// The limit.
         bytes_max: usize,

@@ -54,13 +54,13 @@ pub(crate) enum Oversize {
         bytes_max: usize,
     },
     /// Other clients hold too much of the shared client memory.
-    #[error("OVERLOADED other clients hold so much that there is no memory for a request of {bytes} bytes")]
+    #[error("OVERLOADED other clients are using too much memory to accept a request of {bytes} bytes")]
     NoRoom {
         /// The memory that the request needs.
         bytes: usize,
     },
     /// The arguments together are too large.
-    #[error("ERR command too large (over {bytes_max} bytes, the most a connection may have unanswered)")]
+    #[error("ERR command too large (over {bytes_max} bytes, the limit for a connection's pending requests)")]
     Request {
         /// The limit.
         bytes_max: usize,

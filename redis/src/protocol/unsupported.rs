@@ -17,25 +17,26 @@ struct Family {
 }
 
 /// The reason for rejecting a condition on several keys.
-pub(crate) const TOGETHER: &str = "NX and XX test several keys in one step; there is no place where all of them could be read and written at once";
+pub(crate) const TOGETHER: &str =
+    "NX and XX must check several keys atomically, but no single node can read and write all of them atomically";
 
 /// The reason for rejecting hash field expiry.
 pub(crate) const EXPIRING_FIELDS: &str =
-    "needs spec.dataLevel 3: set it once all nodes run this version and none is to go back";
+    "needs spec.dataLevel 3: set it once all nodes run this version and you will not roll back";
 
 /// The reason for rejecting the script debugger.
-pub(crate) const DEBUGGER: &str = "is not offered: a script runs within a second or not at all";
+pub(crate) const DEBUGGER: &str = "is not available: scripts cannot run for longer than one second";
 
 static FAMILIES: &[Family] = &[
     Family {
         names: "vadd vcard vdim vemb vgetattr vinfo vismember vlinks vrandmember vrem vsetattr vsim",
-        reason: "works on a type that Annulus does not have: it has strings, counters, sets, hashes, lists, sorted sets and streams",
+        reason: "operates on an unsupported type: Annulus has strings, counters, sets, hashes, lists, sorted sets and streams",
     },
     Family {
         names: "bgrewriteaof bgsave clusterscan commandlog debug failover migrate pfdebug pfselftest psync replconf replicaof \
                 save shutdown slaveof swapdb sync lolwut",
-        reason: "belongs to how a Redis server is run; Annulus is run by its operator \
-                 and tells about itself in INFO, /metrics and /ui",
+        reason: "administers a Redis server; Annulus is managed by its operator and reports its state in INFO, \
+                 /metrics and /ui",
     },
 ];
 

@@ -5,7 +5,7 @@ use super::RdbError;
 use super::reader::text;
 use bytes::{Buf, BufMut, Bytes, BytesMut, TryGetError};
 
-const DAMAGED: RdbError = RdbError::Damaged("a small collection that cannot be read");
+const DAMAGED: RdbError = RdbError::Damaged("invalid compact encoding of a collection");
 
 impl From<TryGetError> for RdbError {
     fn from(_: TryGetError) -> Self {

@@ -43,7 +43,7 @@ pub fn convert(
             }
             Err(what) => {
                 converted.left_out += 1;
-                lost(&item.key, &format!("left out: {what} cannot be stored here"));
+                lost(&item.key, &format!("skipped: {what} cannot be stored in Annulus"));
                 continue;
             }
             Ok(value) => value,
@@ -51,11 +51,8 @@ pub fn convert(
         converted.lasting += u64::from(file.lasting() > 0);
         match file.lasting() {
             0 => {}
-            1 => lost(&item.key, "one field or member would have expired by itself, and stays now"),
-            count => lost(
-                &item.key,
-                &format!("{count} fields or members would have expired by themselves, and stay now"),
-            ),
+            1 => lost(&item.key, "one field or member lost its TTL and will not expire"),
+            count => lost(&item.key, &format!("{count} fields or members lost their TTL and will not expire")),
         }
         if item.database != database {
             database = item.database;

@@ -74,5 +74,5 @@ pub(super) fn put(to: &mut BytesMut, fields: &[Field]) {
 }
 
 fn number(text: &[u8]) -> Result<i64, RdbError> {
-    integer(text).ok_or(RdbError::Damaged("the time of an expiry that is no number"))
+    integer(text).ok_or(RdbError::Damaged("an expiry time is not a number"))
 }

@@ -48,7 +48,7 @@ impl<R: Read> File<R> {
         let magic = from.array::<9>()?;
         let version = magic.strip_prefix(b"REDIS").or_else(|| magic.strip_prefix(b"VALKEY"));
         let version = version.and_then(|version| std::str::from_utf8(version).ok()?.parse().ok());
-        let version = version.ok_or(RdbError::Damaged("it is no RDB file"))?;
+        let version = version.ok_or(RdbError::Damaged("not an RDB file"))?;
         let level = LEVEL_NEWEST;
         Ok(Self { from, version, now_ms: 0, level, next: None, database: 0, libraries: Vec::new(), lasting: 0 })
     }

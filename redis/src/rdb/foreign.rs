@@ -19,7 +19,7 @@ pub(super) fn pass_over<R: Read>(from: &mut Reader<R>, kind: u8, version: u32) -
             from.pass(16)?;
             from.several(|from| from.string().map(drop))?;
             from.several(|from| from.string().map(drop))?;
-            "a task of KeyDB"
+            "a KeyDB cron job"
         }
         _ => return Err(RdbError::UnknownType(kind)),
     };
@@ -72,7 +72,7 @@ fn chunks<R: Read>(from: &mut Reader<R>) -> Result<(), RdbError> {
     while left > 0 {
         let chunk = from.length()?;
         let after = left.checked_sub(chunk).filter(|_| chunk > 0);
-        left = after.ok_or(RdbError::Damaged("a filter whose parts are longer than the whole"))?;
+        left = after.ok_or(RdbError::Damaged("a filter's chunks exceed its total length"))?;
         from.pass(chunk)?;
     }
     Ok(())
@@ -105,7 +105,7 @@ fn parts_of_module<R: Read>(from: &mut Reader<R>) -> Result<(), RdbError> {
             3 => from.pass(4)?,
             4 => from.pass(8)?,
             5 => drop(from.string()?),
-            _ => return Err(RdbError::Damaged("data of a module that cannot be passed over")),
+            _ => return Err(RdbError::Damaged("module data cannot be skipped")),
         }
     }
 }

@@ -176,7 +176,8 @@ pub async fn put_if_absent(store: &dyn KeyValue, item: &Item) -> Result<bool, Pu
     // Use a temporary key, so that clients never see a partial collection and a later attempt does not mistake one for the
     // existing key.
     let Some(aside) = put_aside(store, database, key, value).await? else {
-        let why = "it is large and has a closing brace in its name, so it can only replace what is there";
+        let why =
+            "it is large and has a closing brace in its name, so it can only be written by overwriting the key";
         return Err(PutError::Refused(String::from(why)));
     };
     let commands = vec![
@@ -193,8 +194,9 @@ pub async fn put_if_absent(store: &dyn KeyValue, item: &Item) -> Result<bool, Pu
 
 /// Returns an item's database and value. Fails if Annulus cannot store them.
 fn storable(item: &Item) -> Result<(Database, &Value), PutError> {
-    let value = item.value.as_ref().map_err(|what| PutError::Refused(format!("{what} cannot be stored here")))?;
-    let no_database = || PutError::Refused(String::from("there are 16 databases only"));
+    let value =
+        item.value.as_ref().map_err(|what| PutError::Refused(format!("{what} cannot be stored in Annulus")))?;
+    let no_database = || PutError::Refused(String::from("there are only 16 databases"));
     Ok((Database::numbered(item.database).ok_or_else(no_database)?, value))
 }
 

@@ -66,21 +66,21 @@ static CHECKSUM: Crc<u64> = Crc::<u64>::new(&CRC_64_REDIS);
 #[derive(Debug, thiserror::Error)]
 pub enum RdbError {
     /// The data is truncated.
-    #[error("the data ends too early")]
+    #[error("the data is truncated")]
     Truncated,
     /// The data is malformed.
-    #[error("the data is damaged: {0}")]
+    #[error("the data is corrupt: {0}")]
     Damaged(&'static str),
     /// The checksum does not match the data.
-    #[error("the data is damaged: its checksum is wrong")]
+    #[error("the data is corrupt: checksum mismatch")]
     Checksum,
     /// The value's type is unknown. It may come from a newer or unsupported server.
-    #[error("its type {0} is not known here")]
+    #[error("unknown value type {0}")]
     UnknownType(u8),
     /// A key in a file has an unknown type, so the rest of the file cannot be read.
     #[error(
-        "key {key:?} has the type {kind}, which is not known here. Nothing tells where it ends, so the keys behind it cannot be \
-         read; delete it where it comes from, and save again"
+        "key {key:?} has unknown type {kind}. Its length is unknown, so the keys after it cannot be read; \
+         delete it on the source server and save again"
     )]
     UnknownKey {
         /// The key's name.
@@ -89,10 +89,10 @@ pub enum RdbError {
         kind: u8,
     },
     /// An opcode is unknown, so the rest of the data cannot be read.
-    #[error("there is a part of the kind {0}, which is not known here, so the keys behind it cannot be read")]
+    #[error("unknown RDB opcode {0}; the keys after it cannot be read")]
     UnknownPart(u8),
     /// The value is valid, but only other servers can store it.
-    #[error("{0} cannot be stored here")]
+    #[error("{0} cannot be stored in Annulus")]
     Foreign(String),
     /// Reading from the source failed.
     #[error("the data cannot be read: {0}")]
@@ -134,7 +134,7 @@ pub fn restore(payload: &[u8]) -> Result<Value, RdbError> {
     match value.expire(expiring, 0) {
         0 => Ok(value),
         // Reject the value, because the client would not learn that its members no longer expire.
-        _ => Err(RdbError::Foreign(String::from("a set with members that expire by themselves"))),
+        _ => Err(RdbError::Foreign(String::from("a set with expiring members"))),
     }
 }
 
@@ -161,12 +161,12 @@ fn decode(payload: &[u8], decompressed_bytes_max: u64) -> Result<Decoded, RdbErr
     // KeyDB appends an auxiliary field with the time at which the value was written.
     while let Some(next) = from.byte_or_end()? {
         if next != NOTE {
-            return Err(RdbError::Damaged("there is more than a value"));
+            return Err(RdbError::Damaged("trailing data after the value"));
         }
         drop((from.string()?, from.string()?));
     }
     match decoded.value.has_nan() {
-        true => Err(RdbError::Damaged("a score that is no number")),
+        true => Err(RdbError::Damaged("a score is not a number")),
         false => Ok(decoded),
     }
 }

@@ -86,14 +86,14 @@ impl<R: Read> Reader<R> {
             2 if first == 0x80 => Length::Plain(u64::from(u32::from_be_bytes(self.array()?))),
             2 if first == 0x81 => Length::Plain(u64::from_be_bytes(self.array()?)),
             3 => Length::Encoded(first & 0x3f),
-            _ => return Err(RdbError::Damaged("a length of an unknown kind")),
+            _ => return Err(RdbError::Damaged("unknown length encoding")),
         })
     }
 
     pub(super) fn length(&mut self) -> Result<u64, RdbError> {
         match self.any_length()? {
             Length::Plain(length) => Ok(length),
-            Length::Encoded(_) => Err(RdbError::Damaged("a string where a length should be")),
+            Length::Encoded(_) => Err(RdbError::Damaged("expected a length, found a string")),
         }
     }
 
@@ -107,11 +107,11 @@ impl<R: Read> Reader<R> {
             Length::Encoded(3) => {
                 let (compressed, length) = (self.length()?, self.length()?);
                 let left = self.decompressed_bytes_left.checked_sub(length);
-                let too_large = || RdbError::Foreign(String::from("a value that is so large"));
+                let too_large = || RdbError::Foreign(String::from("a value of this size"));
                 self.decompressed_bytes_left = left.ok_or_else(too_large)?;
                 decompress(&self.bytes(compressed)?, length)
             }
-            Length::Encoded(_) => Err(RdbError::Damaged("a string of an unknown encoding")),
+            Length::Encoded(_) => Err(RdbError::Damaged("unknown string encoding")),
         }
     }
 
@@ -137,7 +137,7 @@ pub(super) fn text(number: impl Into<i64>) -> Bytes {
 
 /// Decompresses Marc Lehmann's LZF format, which consists of literal runs and back-references.
 fn decompress(mut from: &[u8], length: u64) -> Result<Bytes, RdbError> {
-    const DAMAGED: RdbError = RdbError::Damaged("a string that cannot be decompressed");
+    const DAMAGED: RdbError = RdbError::Damaged("a string cannot be decompressed");
     let mut to: Vec<u8> = Vec::new();
     while let Some((&control, rest)) = from.split_first() {
         from = rest;

@@ -11,7 +11,7 @@ use prost::Message;
 use std::collections::HashMap;
 use std::io::Read;
 
-const DAMAGED: RdbError = RdbError::Damaged("a stream that cannot be read");
+const DAMAGED: RdbError = RdbError::Damaged("invalid stream encoding");
 /// The flag of a deleted entry.
 const DELETED: i64 = 1;
 /// The flag of an entry that has the same field names as the listpack's master entry.

@@ -103,7 +103,7 @@ fn every_encoding_is_read() {
         (9, string(b"\x01\x01f\x02\x01vw.\xff"), Ok(value::hash(pairs(&[("f", "vw")])))),
         (10, string(ziplist), Ok(Value::List(texts(&["a", "5", "300", "b"])))),
         (11, string(b"\x02\0\0\0\x02\0\0\0\xff\xff\x07\0"), Ok(Value::Set(texts(&["-1", "7"])))),
-        (12, string(ziplist), foreign("a score that is no number")),
+        (12, string(ziplist), foreign("a score is not a number")),
         (13, string(ziplist), Ok(value::hash(pairs(&[("a", "5"), ("300", "b")])))),
         (
             14,
@@ -191,7 +191,7 @@ fn file_is_converted_to_commands_and_skipped_keys_are_reported() {
     let converted =
         convert(&file[..], &mut commands, true, 1000, |key, loss| left_out.push((key.to_vec(), loss.to_owned())));
     assert_eq!(converted.unwrap(), Converted { keys: 2, lasting: 0, expired: 1, left_out: 1, libraries: 1 });
-    let why = String::from("left out: data of the module AAAAAAAAA cannot be stored here");
+    let why = String::from("skipped: data of the module AAAAAAAAA cannot be stored in Annulus");
     assert_eq!(left_out, [(b"foreign".to_vec(), why)]);
     let payload = dump(&value).escape_ascii().to_string();
     let restore = |key: &str, expiry: &str| {
@@ -329,7 +329,7 @@ fn keydb_auxiliary_fields_after_values_are_read() {
     let expected = [
         (&b"s"[..], &members(&["b", "c"]), None, 1),
         (b"t", &members(&[]), Some(0), 0),
-        (b"task", &Err(String::from("a task of KeyDB")), None, 0),
+        (b"task", &Err(String::from("a KeyDB cron job")), None, 0),
         (b"x", &Ok(Value::String(Bytes::from("y"))), None, 0),
     ];
     assert_eq!(found, expected);
@@ -355,11 +355,11 @@ fn unsupported_types_are_reported() {
         assert_eq!((items.len(), &items[1].0.key[..]), (2, &b"x"[..]));
     }
     let unknown = items(&file_of("REDIS0016", &[b"\0\x01x\x01y", b"\x24\x03key\x01"]), 0).unwrap_err();
-    let expected = "key \"key\" has the type 36, which is not known here. Nothing tells where it ends, so the keys behind it \
-                    cannot be read; delete it where it comes from, and save again";
+    let expected = "key \"key\" has unknown type 36. Its length is unknown, so the keys after it \
+                    cannot be read; delete it on the source server and save again";
     assert_eq!(unknown.to_string(), expected);
     let unknown = items(&file_of("REDIS0012", &[b"\xc9\x01"]), 0).unwrap_err();
-    assert!(unknown.to_string().starts_with("there is a part of the kind 201, which is not known here"));
+    assert!(unknown.to_string().starts_with("unknown RDB opcode 201;"));
 }
 
 /// Covers streams written by Redis 8.6 and later, and one with an incorrect length.

@@ -178,7 +178,7 @@ pub(super) fn hash(fields: Vec<(Bytes, Bytes)>) -> Value {
 
 fn pairs(elements: Vec<Bytes>) -> Result<Vec<(Bytes, Bytes)>, RdbError> {
     if !elements.len().is_multiple_of(2) {
-        return Err(RdbError::Damaged("a name without a value"));
+        return Err(RdbError::Damaged("a field or member has no value"));
     }
     let mut elements = elements.into_iter();
     Ok(std::iter::from_fn(|| elements.next().zip(elements.next())).collect())
@@ -190,13 +190,13 @@ fn scores(elements: Vec<Bytes>) -> Result<Vec<(Bytes, f64)>, RdbError> {
 
 fn parse(score: &[u8]) -> Result<f64, RdbError> {
     let score = std::str::from_utf8(score).ok().and_then(|score| score.parse().ok());
-    score.filter(|score: &f64| !score.is_nan()).ok_or(RdbError::Damaged("a score that is no number"))
+    score.filter(|score: &f64| !score.is_nan()).ok_or(RdbError::Damaged("a score is not a number"))
 }
 
 /// Reads a score in the oldest encoding: as text, or as a single special byte for NaN and the infinities.
 fn old_score<R: Read>(from: &mut Reader<R>) -> Result<f64, RdbError> {
     match from.byte()? {
-        253 => Err(RdbError::Damaged("a score that is no number")),
+        253 => Err(RdbError::Damaged("a score is not a number")),
         254 => Ok(f64::INFINITY),
         255 => Ok(f64::NEG_INFINITY),
         length => parse(&from.bytes(length.into())?),
@@ -208,6 +208,6 @@ fn quicklist_node<R: Read>(from: &mut Reader<R>) -> Result<Vec<Bytes>, RdbError>
     match from.length()? {
         1 => Ok(vec![from.string()?]),
         2 => listpack(from.string()?),
-        _ => Err(RdbError::Damaged("a part of a list of an unknown kind")),
+        _ => Err(RdbError::Damaged("unknown type of quicklist node")),
     }
 }

@@ -74,7 +74,7 @@ impl Pending {
         if self.bytes + bytes > bytes_max {
             self.refuse();
             return Err(CommandError::Fixed(
-                "ERR transaction too large: it has more bytes than a connection may have unanswered",
+                "ERR transaction too large: it exceeds the size limit for a connection's pending requests",
             ));
         }
         self.bytes += bytes;

@@ -117,7 +117,7 @@ pub(crate) fn change(
     // A connection that stays below this is not evicted for its subscriptions alone.
     let bytes_max = server.store.limits().client_bytes_max / 4;
     if begins && subscriptions.bytes + names.iter().map(size).sum::<usize>() > bytes_max {
-        let text = format!("ERR too many subscriptions: those of one connection may take {bytes_max} bytes");
+        let text = format!("ERR too many subscriptions: the limit is {bytes_max} bytes per connection");
         return Err(CommandError::Text(text));
     }
     let confirmed = |name: Reply, subscriptions: &Subscriptions| {

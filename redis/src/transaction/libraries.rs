@@ -54,7 +54,7 @@ impl Library {
     pub(crate) fn stored(code: &Bytes) -> Result<Self, CommandError> {
         let name = name_of(code)?;
         Ok(Self::load(code).unwrap_or_else(|error| {
-            tracing::warn!(library = name, %error, "cannot load a library of functions");
+            tracing::warn!(library = name, %error, "cannot load a function library");
             Self { name, sha: sha_of(code), code: code.clone(), script: Bytes::new(), functions: Vec::new() }
         }))
     }
@@ -130,10 +130,12 @@ pub(crate) fn put(libraries: &mut Vec<Arc<Library>>, added: Vec<Arc<Library>>) -
         libraries.push(library);
     }
     if libraries.len() > LIBRARIES_MAX {
-        return Err(CommandError::Text(format!("ERR there would be more than {LIBRARIES_MAX} libraries")));
+        return Err(CommandError::Text(format!("ERR too many libraries: the limit is {LIBRARIES_MAX}")));
     }
     match libraries.iter().map(|library| library.code.len()).sum::<usize>() > BYTES_MAX {
-        true => Err(CommandError::Text(format!("ERR all libraries would have more than {BYTES_MAX} bytes"))),
+        true => {
+            Err(CommandError::Text(format!("ERR the total size of all libraries would exceed {BYTES_MAX} bytes")))
+        }
         false => Ok(()),
     }
 }

@@ -384,7 +384,7 @@ impl KeyValue for SnapshotStore {
     }
 
     async fn transact(&self, _: Vec<Bytes>, _: Bytes, _: Consistency) -> Result<Bytes, RequestError> {
-        Err(RequestError::Invalid(String::from("a transaction within a transaction")))
+        Err(RequestError::Invalid(String::from("transactions cannot be nested")))
     }
 
     /// Buffers the message until the transaction commits. The number of subscribers is not known yet, so this returns 1, because
@@ -412,11 +412,11 @@ impl KeyValue for SnapshotStore {
     }
 
     async fn scan(&self, _: u32, _: Option<Bytes>, _: usize) -> Result<ScanPage, RequestError> {
-        Err(RequestError::Invalid(String::from("a transaction sees the keys that it names, and no others")))
+        Err(RequestError::Invalid(String::from("a transaction can only access the keys that it declares")))
     }
 
     async fn key_count(&self) -> Result<u64, RequestError> {
-        Err(RequestError::Invalid(String::from("a transaction sees the keys that it names, and no others")))
+        Err(RequestError::Invalid(String::from("a transaction can only access the keys that it declares")))
     }
 
     fn ring(&self) -> Option<Arc<RingView>> {

@@ -208,7 +208,7 @@ impl Acl {
 
 impl Collector for Acl {
     fn encode(&self, mut encoder: DescriptorEncoder) -> Result<(), std::fmt::Error> {
-        let help = "1 while the file of users cannot be used and the users of before are kept";
+        let help = "1 while the ACL file cannot be loaded and the previous users remain in effect";
         let encoder = encoder.encode_descriptor("annulus_users_outdated", help, None, MetricType::Gauge)?;
         ConstGauge::new(i64::from(self.error().is_some())).encode(encoder)
     }
@@ -230,7 +230,7 @@ fn reload(path: &Path, loaded: &Mutex<Loaded>) {
             let reason = Some(error.to_string());
             // A missing file is retried every second and on every login, so log the error only once.
             if changed.is_some() || loaded.error != reason {
-                tracing::error!(%error, "cannot read the ACL file; keeping the users loaded before");
+                tracing::error!(%error, "cannot read the ACL file; keeping the previous users");
             }
             (loaded.changed, loaded.error) = (changed, reason);
         }

@@ -45,7 +45,7 @@ pub enum AclError {
         name: String,
     },
     /// A rule is unknown.
-    #[error("line {line}: rule {place}, '{rule}', is not known here{}", why_hidden(.rule))]
+    #[error("line {line}: rule {place}, '{rule}', is not supported{}", why_hidden(.rule))]
     Rule {
         /// The line number.
         line: usize,
@@ -115,7 +115,7 @@ pub(super) fn without_password(rule: &str) -> String {
 
 fn why_hidden(rule: &str) -> &'static str {
     match rule.ends_with('…') {
-        true => "; it is not shown, since it may be a password, which has to begin with '>'",
+        true => "; it is hidden because it may be a password, which must start with '>'",
         false => "",
     }
 }

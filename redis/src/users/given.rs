@@ -93,7 +93,8 @@ impl GivenUsers {
     pub(super) fn report(&self, own: &Users) -> GivenReport {
         let loaded = self.loaded.lock();
         let taken = own.keys().filter(|name| loaded.given.contains_key(*name));
-        let taken = taken.map(|name| (name.clone(), "the cluster's own users have one of this name".to_owned()));
+        let taken = taken
+            .map(|name| (name.clone(), "the cluster's ACL file already has a user with this name".to_owned()));
         let mut report = loaded.report.clone();
         report.refused.extend(taken);
         report
@@ -119,7 +120,7 @@ fn read(text: &str) -> Loaded {
         let (user, unknown) = parse_user(name, words);
         given.extend(user.map(|user| (name.to_owned(), Arc::new(user))));
         if let Some(rule) = unknown {
-            let why = format!("they do not know the rule {}", without_password(rule));
+            let why = format!("they do not support the rule {}", without_password(rule));
             tracing::warn!(user = name, why, "a KeyValueUser has fewer permissions than its rules grant");
             refused.insert(name.to_owned(), why);
         }

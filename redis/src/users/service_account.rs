@@ -39,25 +39,25 @@ const CLOCK_TOLERANCE_SECONDS: u64 = 30;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
     /// The key file does not exist.
-    #[error("the node has no keys yet to check tokens of service accounts with")]
+    #[error("the node has no keys to verify service account tokens yet")]
     NoKeys,
     /// The password is not a well-formed token.
-    #[error("the password is no token of a service account")]
+    #[error("the password is not a service account token")]
     Unreadable,
     /// The token has the wrong signing key or issuer.
-    #[error("the token does not come from the API server of this Kubernetes")]
+    #[error("the token was not issued by this Kubernetes cluster's API server")]
     Signature,
     /// The token is for the API server, or for another store.
-    #[error("the token is not for this store: its audience has to be the store's address, such as demo.shop.svc")]
+    #[error("the token is not for this store: its audience must be the store's address, such as demo.shop.svc")]
     Audience,
     /// The token has expired, or is not valid yet.
     #[error("the token has expired, or is not valid yet")]
     Time,
     /// The token belongs to another service account.
-    #[error("the token is that of another service account")]
+    #[error("the token belongs to another service account")]
     Account,
     /// The token is valid, but the account has no permissions.
-    #[error("the service account has no rights here: it needs a line in the Secret of users")]
+    #[error("the service account has no permissions: add a line for it to the users Secret")]
     NoRights,
 }
 
@@ -121,7 +121,7 @@ impl TokenKeys {
             match read(&self.path) {
                 Ok(keys) => loaded.1 = Some(Arc::new(keys)),
                 Err(error) => {
-                    tracing::error!(%error, "cannot read the keys for tokens; keeping those loaded before")
+                    tracing::error!(%error, "cannot read the token verification keys; keeping the previous keys")
                 }
             }
         }
@@ -135,7 +135,7 @@ fn read(path: &Path) -> std::io::Result<Keys> {
         let id = key.common.key_id.as_deref().unwrap_or_default();
         tracing::warn!(
             id,
-            "tokens of service accounts that the API server signs with this key are refused: RSA, P-256 and P-384 can be checked"
+            "service account tokens signed with this API server key will be rejected: only RSA, P-256 and P-384 are supported"
         );
     }
     Ok(keys)

@@ -38,7 +38,7 @@ async fn xreadgroup_without_entries_creates_its_consumer_with_one_write() {
 async fn blocking_command_keeps_waiting_after_losing_a_race() {
     // The race exists only at data levels that allow nodes of earlier releases.
     for (level, command, reply) in [
-        (LEVEL_NOTES - 1, "RPOPLPUSH jobs done", "-TRYAGAIN others write the key"),
+        (LEVEL_NOTES - 1, "RPOPLPUSH jobs done", "-TRYAGAIN conflict with concurrent writes"),
         (LEVEL_NOTES - 1, "BRPOPLPUSH jobs done 5", "$1\r\n1\r\n"),
         (LEVEL_NOTES, "RPOPLPUSH jobs done", "$1\r\n1\r\n"),
     ] {

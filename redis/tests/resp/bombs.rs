@@ -54,7 +54,7 @@ async fn read_waits_for_memory_even_after_the_previous_one_was_rejected() {
         connect(Limits { client_bytes_max: 2 << 20, request_timeout, ..Limits::default() }).await;
     exchange(&mut client, b"SET a 1\r\n", "+OK\r\n").await;
     served.front.memory.change(0, 2 << 20);
-    let refused = "-OVERLOADED overloaded: other clients have yet to take their replies, and there is no memory for more; try again \
+    let refused = "-OVERLOADED overloaded: client memory is full of replies that other clients have not read yet; try again \
                    later\r\n";
     exchange(&mut client, b"GET a\r\n", refused).await;
     client.write_all(b"GET a\r\n").await.unwrap();
@@ -315,7 +315,7 @@ async fn sorted_sets_that_do_not_fit_in_memory_are_read_again() {
 async fn script_limits_also_cover_library_functions() {
     let (_served, mut connection) = connect(Limits::default()).await;
     let many = "local s, t = string.rep('x', 2^23), {} for i = 1, 4000 do t[i] = s end ";
-    let (too_large, too_long) = ("-ERR the result would have more than", "-ERR the script was stopped");
+    let (too_large, too_long) = ("-ERR the result would exceed", "-ERR the script was stopped");
     for (script, expected) in [
         (format!("{many}return t"), "-ERR reply too large"),
         // Each string would fit, but not the first two together. The limit must be hit early, because on a loaded machine,

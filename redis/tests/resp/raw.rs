@@ -174,8 +174,12 @@ async fn errors_match_redis() {
 #[tokio::test]
 async fn unsupported_command_is_rejected_with_a_reason() {
     let (served, mut connection) = connect(Limits::default()).await;
-    exchange(&mut connection, b"VADD a VALUES 1 2 b\r\n", "-ERR ANNULUS unsupported: 'vadd' works on a type")
-        .await;
+    exchange(
+        &mut connection,
+        b"VADD a VALUES 1 2 b\r\n",
+        "-ERR ANNULUS unsupported: 'vadd' operates on an unsupported type",
+    )
+    .await;
     assert!(served.store.object(b"a").is_empty(), "nothing was written");
 }
 
@@ -187,7 +191,7 @@ async fn store_errors_have_the_prefixes_that_clients_know() {
         (RequestError::NoRing, "-LOADING this node has no ring yet"),
         (
             RequestError::Unavailable { got: 1, need: 2, missing: "demo-2".into() },
-            "-CLUSTERDOWN 1 of 2 needed replicas answered; missing: demo-2\r\n",
+            "-CLUSTERDOWN 1 of 2 required replicas responded; missing: demo-2\r\n",
         ),
         (RequestError::TimedOut(Duration::from_secs(5)), "-CLUSTERDOWN timed out after 5s\r\n"),
         // Client libraries must not retry this error.

@@ -204,7 +204,7 @@ async fn rollback_does_not_restore_a_collection_without_its_pages() {
     };
     let ended = taken_back(&mut both, "'DEL', 'a'", sweep).await;
     assert_eq!(seen(&mut both.1, &["LRANGE a 2500 2500"]).await, [""]);
-    assert!(ended.unwrap_err().to_string().contains("some hash slots is stored"));
+    assert!(ended.unwrap_err().to_string().contains("some hash slots were applied"));
 }
 
 /// The coordinating node's clock is set back during the rename, as if another node with a slower clock completed it.
@@ -292,7 +292,7 @@ async fn move_to_an_unavailable_slot_completes_later() {
             }
             served.store.read_only.lock().unwrap().insert(slot(b"b"));
             let refused = run(&mut connection, moves).await.unwrap_err().to_string();
-            assert!(refused.contains("1 of 2 needed replicas"), "{moves}: {refused}");
+            assert!(refused.contains("1 of 2 required replicas"), "{moves}: {refused}");
             let there = u64::from(!before[1].is_empty()) + u64::from(!after[0].is_empty());
             assert_eq!(connection.keys::<_, Vec<String>>("*").await.unwrap().len() as u64, there, "{moves}");
             served.store.read_only.lock().unwrap().clear();

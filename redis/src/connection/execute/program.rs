@@ -30,7 +30,7 @@ use tokio::time::{Instant, sleep};
 /// Programs larger than this count towards client memory, in bytes.
 const UNCOUNTED_BYTES_MAX: usize = 16 << 10;
 const TOO_FEW: CommandError =
-    CommandError::Fixed("ERR the transaction has taken place, but its replies are too few");
+    CommandError::Fixed("ERR the transaction was committed, but returned too few replies");
 
 /// Executes one command, or several pipelined commands on the same key, as one transaction.
 pub(super) async fn run_in_one_transaction(server: &Server, commands: &mut [Command]) {
@@ -178,7 +178,7 @@ async fn hold_program(server: &Server, bytes: usize) -> Result<Held, RequestErro
             return Ok(held);
         }
         if Instant::now() >= deadline {
-            return Err(RequestError::Overloaded("there is no memory to run the transaction or script"));
+            return Err(RequestError::Overloaded("not enough memory to run the transaction or script"));
         }
         sleep(RETRY_INTERVAL).await;
     }

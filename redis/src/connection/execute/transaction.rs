@@ -156,8 +156,7 @@ async fn execute_groups(
             group => match in_one_step(server, group, here).await {
                 Ok(true) => {}
                 Ok(false) if has_written => {
-                    let why =
-                        "a watched key has changed, and the commands on other hash slots before it were executed";
+                    let why = "a watched key changed after earlier commands on other hash slots were executed";
                     return Err(RequestError::Uncertain(why.to_owned()).into());
                 }
                 Ok(false) => return Ok(false),

@@ -56,7 +56,7 @@ const READS_MAX: usize = 64;
 const TRANSFERS_MAX: usize = 1000;
 
 const STORED_IN_PART: CommandError = CommandError::Fixed(
-    "ERR others write the same keys at the same time; what was written to some hash slots is stored, the rest is not",
+    "ERR conflict with concurrent writes to the same keys; the writes to some hash slots were applied, the rest were not",
 );
 
 /// Executes programs that access several hash slots, without atomicity across the slots.
@@ -436,7 +436,7 @@ impl Done {
     fn failed(&self, error: RequestError) -> RequestError {
         match self.slots.is_empty() {
             true => error,
-            false => RequestError::Uncertain(format!("{error}; what was written to other hash slots is stored")),
+            false => RequestError::Uncertain(format!("{error}; the writes to other hash slots were applied")),
         }
     }
 }

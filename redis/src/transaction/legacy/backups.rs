@@ -111,7 +111,7 @@ impl Backups {
                 return Ok(after);
             }
         }
-        Err(RequestError::Overloaded("many backups begin and end at once"))
+        Err(RequestError::Overloaded("too many backups are starting and finishing concurrently"))
     }
 }
 

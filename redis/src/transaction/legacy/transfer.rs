@@ -51,7 +51,7 @@ const TAGS_OF_ALL_SLOTS: u32 = 109_758;
 pub(super) const LATE_MS: u64 = 1000;
 
 const OVERTAKEN: CommandError =
-    CommandError::Fixed("ERR the new key was written meanwhile; what was to get its name has the old one again");
+    CommandError::Fixed("ERR the destination key was written concurrently; the source key keeps its old name");
 pub(super) const UNREADABLE: CommandError = CommandError::Fixed("ERR the transfer cannot be read");
 
 /// Returns when to [complete](crate::AcrossSlots::end_transfer) the transfer with this note, or to check whether it must still be
@@ -271,7 +271,7 @@ pub(in crate::transaction) fn run(store: &SnapshotStore, transfer: &Transfer) ->
             let mark = transfer.hidden(&moved.target(), Hidden::Mark);
             let found = block_on(hidden.read(&mark))?;
             if !found.object().is_empty() {
-                let ended = || Reply::from(uncertain("another node has ended the move"));
+                let ended = || Reply::from(uncertain("another node has finished the move"));
                 return Ok(found.string()?.map_or_else(ended, Reply::Encoded));
             }
             let written = block_on(target.0.read(target.1))?.object().max_timestamp().unwrap_or_default();
@@ -342,7 +342,8 @@ pub(crate) fn name_beside(stored: &[u8], id: u64) -> Bytes {
 
 /// Returns the error for a command with an unknown outcome, which another node may still complete.
 pub(super) fn uncertain(why: impl Display) -> CommandError {
-    RequestError::Uncertain(format!("{why}; the command may have taken place, or does so within seconds")).into()
+    RequestError::Uncertain(format!("{why}; the command may have been applied, or may be applied within seconds"))
+        .into()
 }
 
 #[cfg(test)]
@@ -448,7 +449,7 @@ mod tests {
         keys.command("SET b new");
         let content = transfer.stored(b"a", Hidden::Content);
         let given = vec![Placed::new(&content, &keys.0[&content])];
-        assert!(keys.step(&transfer, Step::Put, given).starts_with(b"-ERR the new key was written"));
+        assert!(keys.step(&transfer, Step::Put, given).starts_with(b"-ERR the destination key was written"));
         keys.step(&transfer, Step::GiveBack, Vec::new());
         assert_eq!(
             (keys.command("GET a"), keys.command("GET b")),

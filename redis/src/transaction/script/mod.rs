@@ -348,7 +348,7 @@ fn check_made(bytes: usize) -> mlua::Result<()> {
     if bytes <= MADE_BYTES_MAX {
         return Ok(());
     }
-    Err(mlua::Error::runtime(format!("the result would have more than {MADE_BYTES_MAX} bytes")))
+    Err(mlua::Error::runtime(format!("the result would exceed {MADE_BYTES_MAX} bytes")))
 }
 
 /// Creates the native functions that back the Lua table `redis`.
@@ -474,7 +474,9 @@ fn carry_out(running: &mut Running, arguments: &[Bytes]) -> Result<Reply, Comman
         Id::Publish | Id::Spublish => {
             running.published_bytes += arguments.iter().map(Bytes::len).sum::<usize>();
             if running.published_bytes > MADE_BYTES_MAX {
-                return Err(CommandError::Fixed("ERR the messages of the script are too long together"));
+                return Err(CommandError::Fixed(
+                    "ERR the total size of the messages published by the script is too large",
+                ));
             }
         }
         Id::Xread | Id::Xreadgroup if arguments.iter().any(|word| word.eq_ignore_ascii_case(b"block")) => {

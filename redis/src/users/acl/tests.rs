@@ -267,19 +267,19 @@ fn invented_user_names_do_not_reset_the_rate_limit() {
 
 #[test]
 fn unknown_rules_are_errors_that_do_not_reveal_passwords() {
-    const HIDDEN: &str = "; it is not shown, since it may be a password, which has to begin with '>'";
+    const HIDDEN: &str = "; it is hidden because it may be a password, which must start with '>'";
     let signed = format!("user a #{}", "+f".repeat(32));
     for (text, expected) in [
-        ("user a on +@nonsense", "line 1: rule 2, '+@nonsense', is not known here"),
-        ("user a on +nonsense", "line 1: rule 2, '+nonsense', is not known here"),
-        ("\nuser a on %X~a", "line 2: rule 2, '%X~a', is not known here"),
-        ("user a on -config|sett", "line 1: rule 2, '-config|sett', is not known here"),
-        ("user a on +get|x", "line 1: rule 2, '+get|x', is not known here"),
-        ("user a <secret", &format!("line 1: rule 1, '<…', is not known here{HIDDEN}")),
-        ("user a on secret +@all", &format!("line 1: rule 2, '…', is not known here{HIDDEN}")),
-        ("user a #12", &format!("line 1: rule 1, '#…', is not known here{HIDDEN}")),
-        (&signed, &format!("line 1: rule 1, '#…', is not known here{HIDDEN}")),
-        ("user a on (~x +get)", "line 1: rule 2, '(~x', is not known here"),
+        ("user a on +@nonsense", "line 1: rule 2, '+@nonsense', is not supported"),
+        ("user a on +nonsense", "line 1: rule 2, '+nonsense', is not supported"),
+        ("\nuser a on %X~a", "line 2: rule 2, '%X~a', is not supported"),
+        ("user a on -config|sett", "line 1: rule 2, '-config|sett', is not supported"),
+        ("user a on +get|x", "line 1: rule 2, '+get|x', is not supported"),
+        ("user a <secret", &format!("line 1: rule 1, '<…', is not supported{HIDDEN}")),
+        ("user a on secret +@all", &format!("line 1: rule 2, '…', is not supported{HIDDEN}")),
+        ("user a #12", &format!("line 1: rule 1, '#…', is not supported{HIDDEN}")),
+        (&signed, &format!("line 1: rule 1, '#…', is not supported{HIDDEN}")),
+        ("user a on (~x +get)", "line 1: rule 2, '(~x', is not supported"),
         ("usr a on", "line 1: expected 'user NAME rules'"),
         ("user a on\nuser a off", "line 2: user 'a' appears twice"),
     ] {

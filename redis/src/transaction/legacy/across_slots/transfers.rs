@@ -55,7 +55,7 @@ impl AcrossSlots {
             }
             drop(turn);
         });
-        reply.await.unwrap_or_else(|_| Err(uncertain("this node is ending")))
+        reply.await.unwrap_or_else(|_| Err(uncertain("this node is shutting down")))
     }
 
     /// Executes the Take and Put steps. Returns the reply to the client, and whether anything was moved.
@@ -206,7 +206,7 @@ impl AcrossSlots {
         let answer = self.step(transfer, Step::GiveBack, 2, keys, Consistency::default()).await?;
         if let Some(name) = answer.replies.first().filter(|reply| did_something(reply)) {
             let (key, name) = (String::from_utf8_lossy(&source), String::from_utf8_lossy(name));
-            tracing::warn!(%key, name = name.lines().nth(1), "what was taken from a key could not go back to it");
+            tracing::warn!(%key, name = name.lines().nth(1), "cannot return moved data to its source key");
         }
         delete(&*self.store, vec![transfer.stored(&moved.target(), Hidden::Mark)]).await
     }
