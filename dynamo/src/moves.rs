@@ -36,7 +36,7 @@ pub struct DesiredRing {
     pub members: Vec<Wanted>,
     /// Maximum rate at which each node sends, and receives, copied data, in bytes per second.
     pub copy_bytes_per_second: u64,
-    /// How nodes treat the writes of clients, if the level allows it.
+    /// The policy for client writes, if the data level supports it.
     pub policy: Policy,
     /// Incarnations that no longer exist: their pod was removed after the node proved that this was safe, or their volume was
     /// destroyed. They are removed from the document as soon as they are in no list.

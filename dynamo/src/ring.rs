@@ -37,7 +37,7 @@ pub const LEVEL_SINGLE_TIMESTAMP: u32 = LEVEL_SHARDS;
 /// The data level from which transactions across hash slots are [atomic](crate::transaction#several-slots).
 pub const LEVEL_ATOMIC: u32 = LEVEL_SHARDS;
 
-/// The level from which a document may have a [`Policy`]. Earlier releases refuse fields that they do not know.
+/// The level from which a document may have a [`Policy`]. Earlier releases reject unknown fields.
 pub const LEVEL_POLICY: u32 = LEVEL_SHARDS;
 
 /// The level from which small hashes record the order in which their fields were added. Earlier releases would not update it.
@@ -62,7 +62,7 @@ pub struct Ring {
     pub quorums: Quorums,
     /// Maximum rate at which each node sends, and receives, copied data, in bytes per second.
     pub copy_bytes_per_second: u64,
-    /// How nodes treat the writes of clients.
+    /// The policy for client writes.
     pub policy: Policy,
     /// Key of the `SipHash` that spreads keys inside a hash slot.
     pub hash_key: HashKey,
@@ -87,7 +87,7 @@ pub struct Quorums {
     pub sloppy: bool,
 }
 
-/// How nodes treat the writes of clients. It is in the document so that a change reaches all nodes without a restart.
+/// The policy for client writes. It is in the document so that a change reaches all nodes without a restart.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Policy {
@@ -103,9 +103,9 @@ pub struct Policy {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Eviction {
-    /// Which keys go first.
+    /// Which keys are evicted first.
     pub order: EvictionOrder,
-    /// The share of its usable disk space that a node's live data may take.
+    /// The maximum share of a node's usable disk space that live data may occupy.
     pub threshold_percent: u8,
     /// The size of a volume, for file systems that are larger because volumes share them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -123,7 +123,7 @@ pub enum EvictionOrder {
 }
 
 impl Policy {
-    /// The policy as far as a document of this level can hold it.
+    /// Returns the parts of the policy that a document of this level supports.
     #[must_use]
     pub fn at_level(self, level: u32) -> Self {
         if level >= LEVEL_POLICY { self } else { Self::default() }
@@ -131,7 +131,7 @@ impl Policy {
 }
 
 impl Eviction {
-    /// The default threshold. The rest is room for garbage, which keeps compaction cheap.
+    /// The default threshold. The remaining space is for garbage, which keeps compaction cheap.
     pub const THRESHOLD_PERCENT: u8 = 70;
     /// The highest threshold. Beyond it, compaction would rewrite each byte many times to keep up.
     pub const THRESHOLD_PERCENT_MAX: u8 = 80;

@@ -323,7 +323,7 @@ impl Broker {
         }
     }
 
-    /// This node's part of `CLIENT LIST filter…` for a client of another node. `member`: its index in the ring.
+    /// This node's part of `CLIENT LIST filter…` for a client of another node. `member` is this node's index in the ring.
     #[must_use]
     pub fn list_clients(&self, filter: &[Bytes], member: u16) -> String {
         self.client_lister.get().map(|lister| lister.list(filter, member)).unwrap_or_default()

@@ -1,4 +1,4 @@
-//! Deleting keys of a cache, each only if it has not been written since it was chosen.
+//! Cache eviction: deletes each key only if it has not been written since it was selected.
 
 use crate::broker::events::KeyEvent;
 use crate::database::Database;
@@ -18,7 +18,7 @@ pub struct Version {
 }
 
 impl Version {
-    /// The version that an object is.
+    /// Returns the version of an object.
     #[must_use]
     pub fn of(key: Bytes, object: &Object, now_ms: u64) -> Self {
         Self { key, state: state_hash(object, now_ms) }
@@ -26,10 +26,10 @@ impl Version {
 }
 
 /// Deletes keys of one hash slot in one transaction, as `WATCH`, `MULTI`, `DEL` and `EXEC` would, and publishes `evicted` events. Returns
-/// `false`, and deletes nothing, if any of them has another version by now.
+/// `false`, and deletes nothing, if any of them now has a different version.
 ///
 /// # Errors
-/// Why the transaction failed. It may have been applied.
+/// Fails if the transaction fails. It may still have been applied.
 pub async fn evict(store: &dyn KeyValue, versions: &[&Version]) -> Result<bool, String> {
     let mut program = Program { protocol: 2, ..Program::default() };
     for Version { key, state } in versions {

@@ -110,7 +110,7 @@ pub trait KeyValue: Send + Sync + 'static {
         client: Option<IpAddr>,
     ) -> BTreeMap<Bytes, u64>;
 
-    /// The [`CLIENT LIST`](Broker::list_clients) of each other node that can be reached. None if the client that asks, by its address, asks
+    /// The [`CLIENT LIST`](Broker::list_clients) of every other reachable node. Empty if the client with this address queries
     /// all nodes itself.
     async fn clients_of_other_nodes(&self, _filter: &[Bytes], _client: Option<IpAddr>) -> Vec<String> {
         Vec::new()
@@ -152,7 +152,7 @@ pub trait KeyValue: Send + Sync + 'static {
         self.ring().map(|view| view.ring().policy).unwrap_or_default()
     }
 
-    /// What a client's write has to wait for while eviction is behind. The wait is bounded.
+    /// The backpressure that a client's write must wait for while eviction is behind. The wait is bounded.
     fn write_delay(&self) -> Option<BoxFuture<'static, ()>> {
         None
     }

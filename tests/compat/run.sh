@@ -118,7 +118,7 @@ if [ "$where" = loopback ]; then
     "env ANNULUS_NODE='$target/debug/annulus-node' python3 '$here/redis_tests.py'"
   check bullmq-tests "$here/../packages.sh ip=iproute2 && '$here/bullmq.sh' install" \
     "env ANNULUS_NODE='$target/debug/annulus-node' '$here/bullmq.sh'"
-  # Other projects' own tests, likewise.
+  # The test suites of other projects also run only on loopback.
   for suite in rq asynq redis-py fakeredis; do
     check "$suite-tests" "python3 '$here/suites.py' install $suite" "env ANNULUS_NODE='$target/debug/annulus-node' python3 '$here/suites.py' run $suite"
   done

@@ -4,7 +4,7 @@
     ANNULUS_NODE=target/debug/annulus-node python3 tests/compat/suites.py run SUITE [TEST ...]
 
 suites/SUITE.txt lists the tests that are expected to fail, below the reason. The program fails if another test does, or if one of them passes.
-With REDIS_SERVER set to a program, the suite runs against that instead, to see which tests fail with Redis, too.
+With REDIS_SERVER set to a binary, the suite runs against that instead, to see which tests fail with Redis, too.
 
 The suites connect to fixed ports and flush what they find there, so each runs in a network namespace of its own, where only the ring listens."""
 
@@ -82,7 +82,7 @@ class GoTest:
             subprocess.run(["go", "test", "-c", "-vet=off", "-o", self.program(package), package], check=True, cwd=self.source)
 
     def run(self, tests, left_out, log):
-        """Whether each test passed. One that was started and did not end has failed."""
+        """Whether each test passed. A test that started but did not finish counts as failed."""
         results = {}
         for package in self.packages:
             test = [self.program(package), "-test.v", "-test.timeout=25m", "-test.run", "|".join(tests), "-test.skip", "|".join(left_out)]
@@ -111,17 +111,17 @@ SUITES = {
 
 
 def expectations(name):
-    """The marks by pattern. `-` fails, `~` fails at times, and `!` is a part of the names of tests that are not run."""
+    """Returns the marks by pattern. `-` fails, `~` is flaky, and `!` skips the tests whose names contain the pattern."""
     return {pattern: mark for mark, pattern in re.findall(r"^([-~!]) (\S+)$", (EXPECTED / f"{name}.txt").read_text(), re.MULTILINE)}
 
 
 def surprises(results, marks, is_complete):
-    """What is not as expected. A pattern may have `*`, and stands for a test with all its parameters."""
+    """Returns the unexpected results. A pattern may contain `*`, and matches a test with all its parameters."""
     found, failed = [], {test for test, has_passed in results.items() if not has_passed}
     for pattern, mark in marks.items():
         tests = {test for test in results if fnmatch.fnmatchcase(test.split("[")[0], pattern)}
         if mark == "-" and (tests or is_complete) and all(results[test] for test in tests):
-            found.append(f"does not fail: {pattern}")
+            found.append(f"unexpectedly passes: {pattern}")
         failed -= tests
     return found + [f"fails: {test}" for test in sorted(failed)]
 
@@ -152,7 +152,7 @@ def run(name, tests):
         finally:
             server.terminate()
     found = surprises(results, marks, is_complete=not tests)
-    print(*found, f"{name}: {sum(results.values())} of {len(results)} tests pass, {len(found)} are not as expected ({log.name})", sep="\n")
+    print(*found, f"{name}: {sum(results.values())} of {len(results)} tests pass, {len(found)} unexpected results ({log.name})", sep="\n")
     return results and not found
 
 

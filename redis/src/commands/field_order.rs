@@ -8,7 +8,7 @@ use std::collections::HashMap;
 /// A hash that has ever had more fields has no order, as with the default `hash-max-listpack-entries` of Redis.
 const FIELDS_MAX: usize = 512;
 
-/// See the module. `None`: the hash has no order.
+/// The insertion order of a hash's fields, or `None` if it is not recorded.
 #[derive(Debug, Default)]
 pub(super) struct FieldOrder(Option<Vec<u16>>);
 
@@ -59,7 +59,7 @@ impl FieldOrder {
         }
     }
 
-    /// Puts fields, each with its rank, into this order.
+    /// Sorts fields, each given with its rank, into this order.
     pub(super) fn arrange<T>(&self, fields: impl Iterator<Item = (u64, T)>) -> Vec<T> {
         let mut by_rank: HashMap<u64, T> = fields.collect();
         self.0.iter().flatten().filter_map(|&rank| by_rank.remove(&u64::from(rank))).collect()

@@ -52,7 +52,7 @@ fn time_of(bytes: &[u8]) -> u64 {
 impl<'a> Hash<'a> {
     fn new(store: &Store<'_>, collection: Collection<'a>, now_ms: u64) -> Self {
         let stored = collection.rest();
-        // A node that has yet to learn of the level still has to update an order that is there.
+        // A node that has not seen the new data level yet must still update an existing order.
         let has_order = store.inner.level() >= LEVEL_FIELD_ORDER || !stored.is_empty();
         let order = if has_order { FieldOrder::decode(&stored, collection.len()) } else { FieldOrder::default() };
         Self { collection, bytes_max: store.limits().connection_reply_bytes_max, now_ms, expired: 0, order }
@@ -151,7 +151,7 @@ impl<'a> Hash<'a> {
         self.collection.trees().len() > NAMES
     }
 
-    /// Puts all its fields into the order of replies: that of insertion if it is known, and otherwise by name if they are a single page.
+    /// Sorts all fields for a reply: in insertion order if it is known, and otherwise by name if they fit in a single page.
     pub(crate) async fn arrange<T>(
         &mut self,
         mut fields: Vec<T>,

@@ -80,7 +80,7 @@ pub(crate) fn answer(
     }
 }
 
-/// Maximum size of the list that a node sends to another one: enough for 10,000 connections with usual names.
+/// Maximum size of the list that a node sends to another one: enough for 10,000 connections with typical names.
 const LISTED_BYTES_MAX: usize = 4 << 20;
 /// The ID of another node's connection is shown with a multiple of this added. The sum is exact in JavaScript.
 const IDS_OF_NODE: u64 = 100_000_000_000;
@@ -108,14 +108,14 @@ fn list(server: &Server, own: u64, filter: &[Bytes], now_ms: u64) -> Result<Repl
     Ok(Reply::verbatim(clients.iter().map(|client| line(client) + "\n").collect()))
 }
 
-/// Whether a command is a CLIENT LIST that covers other nodes. IDs are about this one.
+/// Whether a command is a CLIENT LIST that covers other nodes. An ID filter applies only to this node.
 pub(crate) fn lists_all_nodes(arguments: &[Bytes]) -> bool {
     let [_, subcommand, filter @ ..] = arguments else { return false };
     subcommand.eq_ignore_ascii_case(b"list")
         && ClientFilter::parse(filter, "").is_ok_and(|filter| !filter.has_ids())
 }
 
-/// Appends the connections of other nodes to a reply of CLIENT LIST, as far as a reply may be.
+/// Appends the connections of other nodes to a reply of CLIENT LIST, up to the reply size limit.
 pub(crate) async fn add_other_nodes(server: &Server, command: &mut Command) {
     let Some(Ok(Reply::Verbatim(_, text))) = &mut command.outcome else { return };
     let mut all = text.to_vec();
@@ -141,7 +141,7 @@ impl ClientLister for Lister {
             if lines.len() >= LISTED_BYTES_MAX {
                 break;
             }
-            // With the ID as it is, CLIENT KILL at the other node would end an unrelated connection there.
+            // With an unchanged ID, CLIENT KILL on the other node would close an unrelated connection there.
             let (id, line) = (client.id + (u64::from(member) + 1) * IDS_OF_NODE, line(client, now_ms));
             lines.push_str(&format!("id={id} {}\n", line.split_once(' ').unwrap_or_default().1));
         }

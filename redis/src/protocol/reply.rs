@@ -188,7 +188,7 @@ pub(crate) fn number_text(number: f64) -> String {
     if magnitude.is_infinite() {
         return String::from(if number > 0.0 { "inf" } else { "-inf" });
     }
-    // As Redis does, write all digits of an integer up to 2^62, and not the fewest that identify it.
+    // As Redis does, write all digits of an integer up to 2^62, instead of the shortest representation.
     if (2f64.powi(53)..=2f64.powi(62)).contains(&magnitude) {
         return format!("{number:.0}");
     }

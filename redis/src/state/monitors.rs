@@ -1,4 +1,4 @@
-//! MONITOR: the connections that are shown the commands which clients send to this node.
+//! MONITOR: streams to monitoring connections the commands that clients send to this node.
 
 use super::clients::Client;
 use crate::broker::{Delivery, Mailbox, Message};
@@ -12,13 +12,13 @@ use std::fmt::Write as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-/// A line shows this many bytes of a command's arguments at most.
+/// Maximum number of bytes of a command's arguments in one line.
 const SHOWN_BYTES_MAX: usize = 16 << 10;
 
-/// See the module.
+/// The connections that have sent MONITOR.
 #[derive(Debug, Default)]
 pub(crate) struct Monitors {
-    /// Whether there are any. Without them, a command pays only for reading this.
+    /// Whether there are any monitors. If not, reading this flag is the only cost per command.
     is_any: AtomicBool,
     mailboxes: RwLock<Vec<Arc<Mailbox>>>,
 }
@@ -36,7 +36,7 @@ impl Monitors {
         self.is_any.load(Relaxed)
     }
 
-    /// Shows a command to all monitors. As in Redis, administrative commands are left out.
+    /// Shows a command to all monitors. As in Redis, administrative commands are omitted.
     pub(crate) fn show(&self, now_ms: u64, database: Database, client: &Client, spec: &Spec, arguments: &[Bytes]) {
         let subcommand = arguments.get(1).and_then(|word| subcommands::find(spec.name, word));
         if categories(spec, subcommand.map(|(_, name)| name)).contains(&"admin") {

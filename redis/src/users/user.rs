@@ -36,7 +36,7 @@ pub struct User {
     keys: Vec<KeyPattern>,
     /// Patterns of the channels that it may publish and subscribe to.
     channels: Vec<Bytes>,
-    /// The databases that it may use, a bit for each.
+    /// Bit mask of the databases that the user may use.
     databases: u16,
 }
 
@@ -277,7 +277,7 @@ impl User {
             return true;
         }
         let is = |word: &Bytes, name: &str| word.eq_ignore_ascii_case(name.as_bytes());
-        // The command itself refuses a number that is no database.
+        // The command itself rejects an invalid database number.
         let may_name = |number: &Bytes| {
             integer(number).and_then(Database::numbered).is_none_or(|named| self.may_access_database(named))
         };
@@ -395,7 +395,7 @@ impl User {
         Reply::Map(fields)
     }
 
-    /// `None` for all databases: Redis and nodes of earlier releases know no such rule.
+    /// `None` for all databases: Redis and nodes of earlier releases do not support this rule.
     fn database_rule(&self) -> Option<String> {
         let allowed = Database::all().filter(|database| self.may_access_database(*database));
         let numbers: Vec<String> = allowed.map(|database| database.number().to_string()).collect();
@@ -452,7 +452,7 @@ fn channels_of<'a>(spec: &Spec, arguments: &'a [Bytes]) -> &'a [Bytes] {
     channels.unwrap_or_default()
 }
 
-/// The bits of a list such as `1,2`. `None`: an item is not the number of a database.
+/// Parses a list such as `1,2` into a bit mask. Returns `None` if an item is not a database number.
 fn parse_databases(numbers: &str) -> Option<u16> {
     let bit = |number: &str| Some(1u16 << Database::numbered(integer(number.as_bytes())?)?.number());
     numbers.split(',').try_fold(0u16, |bits, number| Some(bits | bit(number)?))

@@ -27,7 +27,7 @@ async fn xtrim_removes_no_more_entries_than_its_limit() {
 }
 
 #[tokio::test]
-async fn large_integer_scores_have_all_their_digits() {
+async fn large_integer_scores_are_formatted_with_all_digits() {
     let served = serve(Memory::new(Limits::default())).await;
     let mut client = client(&served).await;
     for (score, expected) in [
@@ -99,7 +99,7 @@ async fn small_hashes_keep_the_order_of_insertion() {
 }
 
 #[tokio::test]
-async fn hashes_of_earlier_levels_and_large_ones_have_all_their_fields() {
+async fn large_hashes_and_those_of_earlier_levels_return_all_fields() {
     let earlier = serve(Memory::of_level(Limits::default(), 4)).await;
     query::<u64>(&mut client(&earlier).await, "HSET h one 1 two 2 three 3").await;
     let served = serve(earlier.store.at_level(5)).await;
