@@ -18,7 +18,7 @@ export CI=true
 export RUSTUP_HOME=${RUSTUP_HOME:-$HOME/.rustup}
 export CARGO_HOME=$folder/cargo XDG_CACHE_HOME=$folder/cache
 export GOPATH=$folder/go GOMODCACHE=$folder/go/pkg/mod GOCACHE=$folder/go-build
-echo "everything is downloaded and built into $folder" >&2
+echo "everything is downloaded and built in $folder" >&2
 result=0
 "$@" || result=$?
 echo "took $((SECONDS / 60)) min $((SECONDS % 60)) s" >&2

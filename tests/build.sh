@@ -12,7 +12,7 @@ if [[ $ANNULUS_TARGET == local ]]; then
   "$folder/cluster/tools.sh" &
   tools=$!
 fi
-[[ -d $CARGO_TARGET_DIR/debug/deps ]] || echo "compiling Annulus: the first time some 10 minutes on two cores" >&2
+[[ -d $CARGO_TARGET_DIR/debug/deps ]] || echo "compiling Annulus: the first build takes about 10 minutes on two cores" >&2
 # All packages are selected, so that shared crates have the same features in each build.
 cargo "$@" --workspace --locked
 [[ -z $tools ]] || wait "$tools"

@@ -45,7 +45,7 @@ install_packages() {
       -o DPkg::Lock::Timeout=600 "$@"
   } >"$log" 2>&1 || {
     tail -n 20 "$log" >&2
-    die "Debian's packages could not be installed; all of it is in $log"
+    die "Debian's packages could not be installed; the full output is in $log"
   }
   [[ -d /run/systemd/system ]] || return 0
   for unit in etcd containerd redis-server; do

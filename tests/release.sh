@@ -39,4 +39,4 @@ in_cluster kubectl annulus status demo
 url=$(in_cluster kubectl annulus url demo)
 in_cluster redis-cli -u "$url" --no-auth-warning set greeting hello
 [[ $(in_cluster redis-cli -u "$url" --no-auth-warning get greeting) == hello ]]
-echo "the release was installed, and serves"
+echo "the release is installed and serving"

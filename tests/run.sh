@@ -25,7 +25,7 @@ fi
 simulation=
 for part; do
   if [[ $part == sim* ]]; then
-    printf '\n=== make %s, behind the other parts\n' "$part"
+    printf '\n=== make %s, in the background\n' "$part"
     (renice -n 19 "$BASHPID" >/dev/null && run "$part" >/dev/null) &
     simulation="$part $!"
     continue
@@ -44,7 +44,7 @@ printf '\n%6d s  in all\n' "$SECONDS"
 for part; do cat "$logs/$part.took"; done | sort -rn
 ((${#failed[@]})) || exit 0
 for part in "${failed[@]}"; do
-  printf '\nFAILED: make %s (all that it said is in %s)\n' "$part" "$logs/$part.log"
+  printf '\nFAILED: make %s (the full output is in %s)\n' "$part" "$logs/$part.log"
   tests/failures.awk -v part="$part" "$logs/$part.log"
 done
 exit 1

@@ -8,7 +8,7 @@ cache=${XDG_CACHE_HOME:-$HOME/.cache}/annulus
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$cache/target}
 
 [[ $(uname) == Linux ]] || { echo "make try needs Linux; on another system, run it in a virtual machine" >&2; exit 1; }
-tests/packages.sh cc=gcc redis-cli=redis-tools || echo "without redis-cli; any other client of Redis will do" >&2
-[[ -x $CARGO_TARGET_DIR/try/annulus-node ]] || echo "building the node: once, some 3 minutes on two cores" >&2
+tests/packages.sh cc=gcc redis-cli=redis-tools || echo "redis-cli is not available; any other Redis client works too" >&2
+[[ -x $CARGO_TARGET_DIR/try/annulus-node ]] || echo "building the node: the first build takes about 3 minutes on two cores" >&2
 cargo build --locked --profile try --package annulus-node --no-default-features
 exec "$CARGO_TARGET_DIR/try/annulus-node" dev --resp-port "${PORT:-7001}" --dir "$cache/try" --sample-load

@@ -12,7 +12,7 @@ set -euo pipefail
 source "$(cd "${BASH_SOURCE[0]%/*}" && pwd)/parts/settings.sh"
 (($#)) || die "needs a command. Usage: in-cluster.sh COMMAND [ARGUMENT...]"
 need_root
-[[ -e $netns && -e $run/admin.conf ]] || die "cluster $cluster is not up; start it by $checkout/tests/cluster/up.sh"
+[[ -e $netns && -e $run/admin.conf ]] || die "cluster $cluster is not up; start it with $checkout/tests/cluster/up.sh"
 export KUBECONFIG=$run/admin.conf PATH=$bin:$PATH
 export ANNULUS_CLUSTER_NAME=$cluster ANNULUS_RUN_DIR=$run
 # For a command that has to reach out, to node.sh say: a process outside.

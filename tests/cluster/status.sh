@@ -48,7 +48,7 @@ if api_ready >/dev/null 2>&1; then
   kubectl get pods --all-namespaces -o wide
   show_images || code=1
 else
-  echo "the API server does not answer"
+  echo "the API server is not responding"
   code=1
 fi
 exit $code

@@ -33,14 +33,14 @@ main() {
         (($# > 1)) || die "--nodes needs a number"
         nodes=$2 && shift 2
         ;;
-      *) die "does not know $1. Usage: target.sh [--up [--nodes K]]" ;;
+      *) die "unknown argument $1. Usage: target.sh [--up [--nodes K]]" ;;
     esac
   done
   target=$(decide)
   [[ $target != context || -n ${CONTEXT-} ]] || die "ANNULUS_TARGET=context needs CONTEXT=NAME"
   case $target in
     context | kind | local) "target_$target" "$up" "$nodes" ;;
-    *) die "ANNULUS_TARGET=$target is none of context, kind, local" ;;
+    *) die "ANNULUS_TARGET=$target must be context, kind or local" ;;
   esac
 }
 
@@ -66,7 +66,7 @@ target_context() {
   mv "$file.new" "$file"
   if [[ $1 == true ]]; then
     say "using the existing cluster of context $CONTEXT"
-    KUBECONFIG=$file kubectl_of_host version >/dev/null || die "the cluster of context $CONTEXT does not answer"
+    KUBECONFIG=$file kubectl_of_host version >/dev/null || die "the cluster of context $CONTEXT is not responding"
   fi
   print ANNULUS_TARGET=context "KUBECONFIG=$file" IN=
 }

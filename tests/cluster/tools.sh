@@ -30,7 +30,7 @@ build_programs() {
   recipe=$(cat "${BASH_SOURCE[0]}" "$folder"/kube/* | sha256sum | cut -d' ' -f1)
   [[ $(cat "$bin/.recipe" 2>/dev/null) != "$recipe" ]] || return 0
   need_go
-  say "building Kubernetes $kubernetes_version, CoreDNS and Helm from their Go modules: once, some 8 minutes on two cores"
+  say "building Kubernetes $kubernetes_version, CoreDNS and Helm from their Go modules: the first build takes about 8 minutes on two cores"
   local minor links=(-s -w)
   minor=$(cut -d. -f2 <<<"$kubernetes_version")
   links+=(-X "$version.gitVersion=v$kubernetes_version" -X "$version.gitTreeState=clean")
@@ -40,7 +40,7 @@ build_programs() {
   local flags=(-buildvcs=false -gcflags='all=-l -dwarf=false' -ldflags "${links[*]}")
   (cd "$folder/kube" && CGO_ENABLED=0 go build "${flags[@]}" -o "$bin/kube.new" .) >"$bin/build.log" 2>&1 || {
     tail -n 20 "$bin/build.log" >&2
-    die "Kubernetes could not be built; all of it is in $bin/build.log"
+    die "Kubernetes could not be built; the full output is in $bin/build.log"
   }
   mv "$bin/kube.new" "$bin/kube"
   for name in kube-apiserver kube-controller-manager kube-scheduler kubelet kube-proxy kubectl helm coredns volumes; do

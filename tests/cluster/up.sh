@@ -24,7 +24,7 @@ main() {
         nodes=$2 && shift 2
         ;;
       --nodes=*) nodes=${1#*=} && shift ;;
-      *) die "does not know $1. Usage: up.sh [--nodes K]" ;;
+      *) die "unknown argument $1. Usage: up.sh [--nodes K]" ;;
     esac
   done
   [[ $nodes =~ ^[1-$nodes_max]$ ]] || die "--nodes takes a number from 1 to $nodes_max"
@@ -36,7 +36,7 @@ main() {
     fresh_control_plane
   fi
   bring_up "$nodes"
-  say "cluster $cluster is ready: $(made_nodes | wc -l) nodes; use it by $folder/in-cluster.sh COMMAND"
+  say "cluster $cluster is ready: $(made_nodes | wc -l) nodes; use it with $folder/in-cluster.sh COMMAND"
 }
 
 fresh_control_plane() {
@@ -58,12 +58,12 @@ bring_up() {
   for ((number = 1; number <= $1; number++)); do start_containerd "$number"; done
   for ((number = 1; number <= $1; number++)); do start_kubelet "$number"; done
   start_services
-  say "waiting for nodes, names and volumes"
+  say "waiting for nodes, DNS and volumes"
   for ((number = 1; number <= $1; number++)); do
     await "kubelet-node-$number" 240 ready node_ready "$number"
   done
   await coredns 120 ready dns_ready
-  await kube-controller-manager 120 "making service accounts" accounts_ready
+  await kube-controller-manager 120 "creating service accounts" accounts_ready
   await volumes 30 running alive volumes
 }
 

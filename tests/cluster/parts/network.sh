@@ -42,6 +42,6 @@ remove_network() {
   [[ -e $netns ]] || return 0
   local pids
   pids=$(ip netns pids "$cluster" 2>/dev/null | tr '\n' ' ')
-  [[ -z $pids ]] || say "still running inside, started by in-cluster.sh and left alone: $pids"
+  [[ -z $pids ]] || say "processes started by in-cluster.sh are still running, and were not stopped: $pids"
   ip netns delete "$cluster"
 }

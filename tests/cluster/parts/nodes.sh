@@ -106,7 +106,7 @@ containerd_answers() { ctr --address "$run/node-$1/containerd.sock" --connect-ti
 load_image() {
   local loaded
   loaded=$(ctr --address "$run/node-$1/containerd.sock" --namespace k8s.io images import "$2" 2>&1) ||
-    die "node-$1 does not take $2: $loaded"
+    die "node-$1 cannot load $2: $loaded"
 }
 
 # start_containerd K, then start_kubelet K: also bring a crashed node back.

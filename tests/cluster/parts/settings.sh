@@ -57,7 +57,7 @@ die() {
 }
 
 need_root() {
-  ((EUID == 0)) || die "needs root: it makes a network namespace, mounts and cgroups (try sudo)"
+  ((EUID == 0)) || die "needs root: it creates a network namespace, mounts and cgroups (try sudo)"
 }
 
 # One up or down of a cluster at a time; the lock goes with the process.

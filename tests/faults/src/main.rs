@@ -99,7 +99,7 @@ fn start(arguments: Arguments) -> anyhow::Result<()> {
     }
     match &site.planted {
         Some(bug) => ensure!(wrong.len() == chosen.len(), "the bug {bug} was not found"),
-        None => ensure!(wrong.is_empty(), "failed; alone: make faults ONLY=\"{}\"", wrong.join(" ")),
+        None => ensure!(wrong.is_empty(), "failed; to rerun: make faults ONLY=\"{}\"", wrong.join(" ")),
     }
     Ok(())
 }
@@ -108,7 +108,7 @@ fn chosen(arguments: &Arguments) -> anyhow::Result<Vec<Scenario>> {
     let mut all = scenarios::all();
     let unknown = arguments.names.iter().find(|name| all.iter().all(|scenario| scenario.name != **name));
     if let Some(unknown) = unknown {
-        bail!("there is no scenario {unknown:?}; --list names them");
+        bail!("there is no scenario {unknown:?}; see --list");
     }
     all.retain(|scenario| arguments.names.is_empty() || arguments.names.iter().any(|name| name == scenario.name));
     all.retain(|scenario| !arguments.short || scenario.short);
@@ -117,7 +117,7 @@ fn chosen(arguments: &Arguments) -> anyhow::Result<Vec<Scenario>> {
 }
 
 async fn run(scenario: &Scenario, site: &mut Site) -> anyhow::Result<Found> {
-    let place = tempfile::tempdir().context("making a place for disks")?;
+    let place = tempfile::tempdir().context("creating a directory for disks")?;
     let family = if scenario.name == scenarios::IPV6 { Family::V6 } else { Family::V4 };
     let nets = site.networks(scenario.nodes, family)?;
     let released = site.released.as_ref().filter(|_| scenario.name == scenarios::UPGRADE);

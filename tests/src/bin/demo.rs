@@ -59,7 +59,7 @@ async fn main() -> anyhow::Result<()> {
     kvc.apply(&manifest).await?;
     kvc.settled(3, limit).await?;
     println!("3 nodes are ready after {:.1} s", begun.elapsed().as_secs_f64());
-    println!("clients log in with what is in Secret {}-user", kvc.name);
+    println!("clients log in with the credentials in Secret {}-user", kvc.name);
     let addresses = vec![kvc.login(arguments.address.as_deref()).await?];
     let shape = Shape { writers: 16, keys: arguments.items, value_bytes: arguments.value_bytes };
     let ledgers = fill(&addresses, shape).await?;
@@ -92,7 +92,7 @@ async fn fill(addresses: &[String], shape: Shape) -> anyhow::Result<Vec<Ledger>>
 }
 
 async fn scale(kvc: &Kvc, from: i32, to: i32, limit: Duration, counters: &Counters) -> anyhow::Result<Scaling> {
-    println!("kubectl scale kvc/{} --replicas={to}   (reads and writes go on)", kvc.name);
+    println!("kubectl scale kvc/{} --replicas={to}   (reads and writes continue)", kvc.name);
     let start = Instant::now();
     kvc.scale(to).await?;
     let mut last = String::new();
@@ -167,13 +167,13 @@ fn report(
     println!("{:<34} {:>12}", "wrong", tally.wrong + count(&counters.bad_reads));
     println!("{:<34} {:>12}", "requests while scaling", count(&counters.requests));
     println!("{:<34} {:>12}", "  failed", count(&counters.failed));
-    println!("{:<34} {:>12}", "  tried again by the client", count(&counters.retries));
+    println!("{:<34} {:>12}", "  retried by the client", count(&counters.retries));
     for scaling in scalings {
         let what = format!("{} -> {} nodes: bytes moved / minimum", scaling.from, scaling.to);
         println!("{what:<34} {:>12.3}", ratio(scaling));
         println!("{:<34} {:>12.1}", format!("{} -> {} nodes: seconds", scaling.from, scaling.to), scaling.seconds);
     }
-    println!("{:<34} {:>12.1}", "seconds in all", elapsed.as_secs_f64());
+    println!("{:<34} {:>12.1}", "total seconds", elapsed.as_secs_f64());
     if let Ok(last) = counters.last_error.lock()
         && let Some(error) = last.as_ref()
     {
