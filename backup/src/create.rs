@@ -102,12 +102,12 @@ pub async fn create(
         if options.run.is_some() && done.run == options.run {
             return Ok(done);
         }
-        let why = format!("there is a backup {name} already, of {}; give this one another name", done.began_at);
+        let why = format!("backup {name} already exists, from {}; choose another name", done.began_at);
         return Err(Error::Invalid(why));
     }
     let begun = Manifest::read_unfinished(&folder).await?;
     if begun.is_none() && !folder.is_empty().await? {
-        let why = "is not empty, and holds no backup to go on with. Nothing was written; give this one another name, or empty that folder";
+        let why = "is not empty, and contains no backup to resume. Nothing was written; choose another name, or empty that directory";
         return Err(Error::Invalid(format!("{} {why}", folder.path())));
     }
     let attempt = begun.as_ref().map_or(0, |begun| begun.attempt + 1);
@@ -126,9 +126,9 @@ pub async fn create(
     let after_loss = options.after_loss || manifest.after_loss;
     let (run, lost_at) = (options.run.clone(), options.lost_at.clone().or(manifest.lost_at.clone()));
     let manifest = Manifest { data, attempt, run, name: name.clone(), after_loss, lost_at, ..manifest };
-    tracing::info!(name, first_slot = manifest.next_slot, "making a backup");
+    tracing::info!(name, first_slot = manifest.next_slot, "starting a backup");
     if let Err(error) = remove_left(to, id, now_ms).await {
-        tracing::warn!(%error, "what earlier backups have left unfinished was not removed");
+        tracing::warn!(%error, "cannot remove earlier incomplete backups");
     }
     progress.update(|report| (report.phase, report.message) = (Phase::Running, String::new()));
     let number = manifest.number;
@@ -216,11 +216,11 @@ async fn remove_left(to: &Folder, cluster: Uuid, now_ms: u64) -> Result<(), Erro
 /// resume this one, but needs its space.
 async fn without_room(folder: &Folder, error: &Error) -> Error {
     let left = match folder.remove_backup().await {
-        Ok(()) => String::from("what was written of it is removed"),
-        Err(error) => format!("what was written of it is left: {error}"),
+        Ok(()) => String::from("the partial backup was removed"),
+        Err(error) => format!("the partial backup could not be removed: {error}"),
     };
     Error::Invalid(format!(
-        "there is no room for the backup {}: {error}; {left}, and earlier backups are as they were. Make room there: an older one is removed only once a new one is complete",
+        "not enough space for backup {}: {error}; {left}, and earlier backups are unchanged. Free up space: old backups are removed only after a new one is complete",
         folder.path()
     ))
 }
@@ -268,7 +268,7 @@ async fn fill_again(
         if attempts == ATTEMPTS_MAX {
             return Err(error);
         }
-        tracing::warn!(%error, next_slot = next, "going on from the last file that is complete");
+        tracing::warn!(%error, next_slot = next, "resuming from the last complete file");
         tokio::time::sleep(LOOK_PAUSE).await;
     }
     Ok(())
@@ -283,7 +283,7 @@ fn check_name(name: &str) -> Result<(), Error> {
         return Ok(());
     }
     Err(Error::Invalid(format!(
-        "{name:?} is no name of a backup: up to 63 letters, digits, '.', '_' and '-', a letter or digit first, not latest, and no .rdb at its end"
+        "{name:?} is not a valid backup name: use up to 63 letters, digits, '.', '_' and '-', starting with a letter or digit; it cannot be latest or end in .rdb"
     )))
 }
 
@@ -293,10 +293,10 @@ async fn remove_needless(to: &Folder, newest: &Manifest, keep: Keep) -> Result<O
     let folder = to.child(&newest.name);
     folder.remove_beginnings();
     let files = folder.files().await;
-    let files = files.map_err(|error| format!("the backup is complete, but it was not tidied up: {error}"))?;
+    let files = files.map_err(|error| format!("the backup is complete, but cleanup failed: {error}"))?;
     let files = files.iter().filter(|name| is_of_backup(name) && !newest.names(name));
     let files: Vec<_> = files.map(|name| (folder.child(name), false)).collect();
-    let not_removed = |error: Error| format!("the backup is complete, but no older one was removed: {error}");
+    let not_removed = |error: Error| format!("the backup is complete, but old backups were not removed: {error}");
     let all = if keep == Keep::default() { Ok(Listing::default()) } else { Listing::read(to).await };
     let Listing { backups, unreadable } = all.map_err(not_removed)?;
     let Sorted { needless: old, spared, before_loss } = keep.sort(&backups, newest);
@@ -305,26 +305,21 @@ async fn remove_needless(to: &Folder, newest: &Manifest, keep: Keep) -> Result<O
         marked.write(&to.child(&last.name)).await.map_err(not_removed)?;
     }
     for Manifest { name, began_at, keys, .. } in &old {
-        tracing::info!(
-            name,
-            began_at,
-            keys,
-            "removing an old backup: the newer ones that are to be kept are complete"
-        );
+        tracing::info!(name, began_at, keys, "removing an old backup: the newer backups to retain are complete");
     }
     let needless: Vec<_> = files.into_iter().chain(old.iter().map(|old| (to.child(&old.name), true))).collect();
     for (at, (place, is_backup)) in needless.iter().enumerate() {
         let removed = if *is_backup { Manifest::remove(place).await } else { place.remove().await };
         if let Err(error) = removed {
             let left: Vec<&str> = needless[at..].iter().map(|(place, _)| place.path()).collect();
-            return Err(format!("the backup is complete, but this was not removed: {}: {error}", left.join(", ")));
+            return Err(format!("the backup is complete, but removing {} failed: {error}", left.join(", ")));
         }
     }
     let spared: Vec<String> =
-        spared.iter().map(|old| format!("{} of {} with {} keys", old.name, old.began_at, old.keys)).collect();
-    let why = "kept longer than asked for, since newer backups may lack data";
+        spared.iter().map(|old| format!("{} from {} with {} keys", old.name, old.began_at, old.keys)).collect();
+    let why = "kept beyond the retention policy, because newer backups may lack data";
     let spared = (!spared.is_empty()).then(|| format!("{}: {why}", spared.join(", ")));
-    let unreadable = unreadable.first().map(|(name, error)| format!("{name} was left as it is: {error}"));
+    let unreadable = unreadable.first().map(|(name, error)| format!("{name} was left unchanged: {error}"));
     Ok(spared.into_iter().chain(unreadable).reduce(|one, other| format!("{one}; {other}")))
 }
 
@@ -421,7 +416,7 @@ impl Writer {
     async fn noted(&self) -> Result<Manifest, Error> {
         let noted = Manifest::read_unfinished(&self.folder).await?;
         let is_own = |noted: &Manifest| (&noted.run, noted.attempt) == (&self.manifest.run, self.manifest.attempt);
-        let taken = || Error::Invalid(format!("another program makes or has removed {}", self.folder.path()));
+        let taken = || Error::Invalid(format!("another process is writing or has removed {}", self.folder.path()));
         noted.filter(is_own).ok_or_else(taken)
     }
 

@@ -34,7 +34,7 @@ const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(150);
 const RENEW_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The message for a backup that completed without a cut.
-pub(crate) const NO_CUT: &str = "the backup is not one consistent cut, because the nodes could not take or retain snapshots: a transaction over several hash slots during it may be partial, and moved data may be missing";
+pub(crate) const NO_CUT: &str = "the backup is not a point-in-time snapshot, because the nodes could not take or retain snapshots: concurrent cross-slot transactions may be partial, and moved data may be missing";
 
 type Members = BTreeSet<MemberIndex>;
 
@@ -129,7 +129,7 @@ async fn wait_for_members(reader: &Reader) -> Result<(Snapshots, Members), Error
                 snapshots.view.ring().members.iter().filter(|each| !each.gone && !members.contains(&each.index));
             let names: Vec<&str> = silent.map(|member| member.name.as_str()).collect();
             return Err(Error::Cluster(format!(
-                "too few replicas can be read; no answer from: {}",
+                "too few replicas can be read; no response from: {}",
                 names.join(", ")
             )));
         }
@@ -149,7 +149,7 @@ impl Snapshots {
         for step in [SnapshotStep::Pause, SnapshotStep::Take, SnapshotStep::Confirm] {
             members = self.ask(cluster, &members, step).await;
             if !self.is_enough(&members) {
-                tracing::warn!(?step, "too few nodes have taken part in a cut");
+                tracing::warn!(?step, "too few nodes took part in the snapshot");
                 self.release(cluster).await;
                 return false;
             }
@@ -178,7 +178,7 @@ impl Snapshots {
                 Some((member, Ok(()))) => drop(done.insert(member)),
                 Some((member, Err(error))) => {
                     let node = self.view.member(member).map_or("?", |member| &member.name);
-                    tracing::info!(node, ?step, error, "a step of a snapshot has failed");
+                    tracing::info!(node, ?step, error, "a snapshot step failed");
                 }
                 None => return done,
             }

@@ -18,7 +18,7 @@ pub enum Error {
     #[error("{0}")]
     Credentials(String),
     /// A file is corrupt or missing.
-    #[error("{file} is damaged: {why}")]
+    #[error("{file} is corrupt: {why}")]
     Damaged {
         /// The file's path.
         file: String,
@@ -106,7 +106,7 @@ pub(crate) fn say(error: &object_store::Error) -> String {
     let status = status.trim_end_matches([':', ' ']);
     let advice = match body.to_ascii_lowercase() {
         body if body.contains("checksum") || body.contains("content-md5") => {
-            ". Set AWS_CHECKSUM_ALGORITHM=SHA256 beside the credentials: buckets with Object Lock need it"
+            ". Set AWS_CHECKSUM_ALGORITHM=SHA256 alongside the credentials: buckets with Object Lock require it"
         }
         _ => "",
     };

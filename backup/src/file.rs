@@ -177,7 +177,7 @@ impl Received {
         }
         match hex(self.sha.finish().as_ref()) == file.sha256 {
             true => Ok(()),
-            false => Err(String::from("its SHA-256 is not that of the manifest")),
+            false => Err(String::from("its SHA-256 does not match the manifest")),
         }
     }
 }

@@ -160,7 +160,7 @@ impl Filler {
     async fn put_libraries(&self, libraries: &[Bytes]) -> Result<(), Error> {
         let put = || async { Ok(rdb::put_libraries(&*self.store, libraries, !self.only_missing).await?) };
         for why in persistently(put).await?.unwrap_or_else(|why| vec![why]) {
-            tracing::warn!(why, "a library of functions is not restored");
+            tracing::warn!(why, "a function library was not restored");
         }
         Ok(())
     }
@@ -223,18 +223,15 @@ fn read(
             lasting += 1;
             if lasting <= NAMED_MAX {
                 let (key, parts) = (String::from_utf8_lossy(&item.key), file.lasting());
-                tracing::warn!(%key, parts, "fields or members of a key do not expire by themselves any more");
+                tracing::warn!(%key, parts, "fields or members of a key were restored without their expiry");
             }
         }
         if to.send(item).is_none() {
-            return Err(String::from("it was not read to its end"));
+            return Err(String::from("it was not read completely"));
         }
     }
     if lasting > 0 {
-        tracing::warn!(
-            keys = lasting,
-            "there are keys whose fields or members do not expire by themselves any more"
-        );
+        tracing::warn!(keys = lasting, "some keys were restored without the expiry of their fields or members");
     }
     let libraries = file.libraries().to_vec();
     // Read to the end, because the checksum also covers the bytes after the keys.
@@ -253,7 +250,7 @@ where
             Err(PutError::Refused(why)) => return Ok(Err(why)),
             Err(PutError::Request(error)) if Instant::now() >= until => return Err(cluster_error(error)),
             Err(PutError::Request(error)) => {
-                tracing::debug!(%error, "it was not written; trying again");
+                tracing::debug!(%error, "write failed; retrying");
                 tokio::time::sleep(pause).await;
                 pause = (pause * 2).min(PAUSE_MAX);
             }

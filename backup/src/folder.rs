@@ -129,7 +129,7 @@ impl Folder {
             Ok(found) => Ok(Some(found)),
             Err(object_store::Error::NotFound { .. }) => Ok(None),
             Err(error @ object_store::Error::PermissionDenied { .. }) => Err(Error::Credentials(format!(
-                "{}. A store says so of a file that is not there, too, unless the credentials may list the bucket",
+                "{}. Object stores also return this for a missing file if the credentials cannot list the bucket",
                 say(&error)
             ))),
             Err(error) => Err(error.into()),
@@ -195,7 +195,7 @@ impl Folder {
             if name.to_string_lossy().split_once('#').is_some_and(|(file, _)| is_of_backup(file))
                 && let Err(error) = std::fs::remove_file(entry.path())
             {
-                tracing::warn!(%error, path = %entry.path().display(), "cannot remove the beginning of a file");
+                tracing::warn!(%error, path = %entry.path().display(), "cannot remove a partial file");
             }
         }
     }
@@ -264,7 +264,11 @@ impl Upload {
             Err(error) => Err(error),
             Ok(()) => match self.parts.complete().await {
                 Err(error) if self.is_there().await => {
-                    tracing::info!(error = say(&error), file = self.file.path(), "it is there nevertheless");
+                    tracing::info!(
+                        error = say(&error),
+                        file = self.file.path(),
+                        "upload reported an error, but the object exists"
+                    );
                     Ok(())
                 }
                 completed => completed.map(drop).map_err(Error::Upload),
@@ -296,7 +300,7 @@ impl Upload {
         self.under_way.shutdown().await;
         match self.parts.abort().await {
             Ok(()) | Err(object_store::Error::NotFound { .. }) => {}
-            Err(error) => tracing::warn!(error = say(&error), "cannot remove the beginning of a file"),
+            Err(error) => tracing::warn!(error = say(&error), "cannot remove a partial file"),
         }
     }
 }

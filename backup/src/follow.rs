@@ -29,7 +29,7 @@ pub(crate) async fn follow(
 ) -> Result<(), Error> {
     if !options.anew {
         return Err(Error::Invalid(String::from(
-            "a cluster that follows another one loses all other keys; keep clients out, and add --anew",
+            "following deletes all keys that are not in the backups; block client access, and add --anew",
         )));
     }
     let mut has_begun = noted(&**store).await?.is_some_and(|note| !note.is_done && note.followed.is_some());
@@ -127,7 +127,7 @@ fn choose<'a>(all: &'a [Manifest], followed: Option<&Followed>, now_ms: u64) -> 
     let say = |Manifest { name, began_at, keys, .. }: &Manifest, why| {
         let before = followed.keys;
         format!(
-            "backup {name} of {began_at} is not followed, since {why}: it has {keys} keys, and the one before had {before}. If that is right, name it in the place of its folder"
+            "backup {name} from {began_at} is skipped because {why}: it has {keys} keys, and the previous one had {before}. To apply it anyway, specify this backup instead of its parent directory"
         )
     };
     let (mut passed_over, mut from) = (None, 0);
@@ -143,7 +143,7 @@ fn choose<'a>(all: &'a [Manifest], followed: Option<&Followed>, now_ms: u64) -> 
     let foreign = all.iter().find(|backup| !followed.is_of_same(backup) && is_next(backup));
     let foreign = foreign.map(|Manifest { name, cluster, .. }| {
         let first = followed.cluster;
-        format!("backup {name} is not followed, since it is of cluster {cluster}, and the first one was of {first}. To follow that cluster from now on, name this backup in the place of its folder")
+        format!("backup {name} is skipped because it is from cluster {cluster}, and the first one was from {first}. To follow that cluster from now on, specify this backup instead of its parent directory")
     });
     Choice { backup: None, passed_over: passed_over.or(after_loss).or(foreign) }
 }
@@ -180,7 +180,7 @@ impl Takeover {
         if let Err(error) = left.await {
             let first = followed.cluster;
             let why = format!(
-                "cluster {first} will not notice that this one has taken over, so keep clients away from it: {error}"
+                "cluster {first} will not detect that this standby was promoted, so block client access to it: {error}"
             );
             tracing::warn!(why);
             progress.update(|report| report.message = why);
@@ -192,9 +192,11 @@ impl Takeover {
         for place in ids.map(|id| Self::place(all, id)) {
             let Some(text) = place.read().await? else { continue };
             let found: Option<Self> = serde_json::from_slice(&text).ok();
-            let who = found
-                .map_or_else(|| String::from("another one"), |Self { by, at }| format!("cluster {by} at {at}"));
-            return Ok(Some(format!("{} says that its place was taken by {who}", place.path())));
+            let who = found.map_or_else(
+                || String::from("another cluster"),
+                |Self { by, at }| format!("cluster {by} at {at}"),
+            );
+            return Ok(Some(format!("{} records a failover to {who}", place.path())));
         }
         Ok(None)
     }
@@ -236,14 +238,14 @@ mod tests {
             ("it is there", "04=100 03=100", "", ""),
             ("of a clock that is ahead", "12=100 05=100", "05", ""),
             ("half may have been deleted", "05=50", "05", ""),
-            ("more may be lost", "06=49 05=90 04=100", "05", "06 of 2026-01-07T06:00:00Z is not followed"),
+            ("more may be lost", "06=49 05=90 04=100", "05", "06 from 2026-01-07T06:00:00Z is skipped"),
             ("and is not followed later", "06=49 05=49 04=100", "", "it has 49 keys"),
             ("of another cluster", "06=100* 05=100 04=100", "05", ""),
             (
                 "nothing else is newer",
                 "06=100* 04=100",
                 "",
-                "it is of cluster 00000000-0000-0000-0000-000000000001",
+                "it is from cluster 00000000-0000-0000-0000-000000000001",
             ),
             ("after a loss", "06=90! 05=90 04=100", "", "had lost data"),
         ] {

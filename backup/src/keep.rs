@@ -19,7 +19,7 @@ pub(crate) struct Sorted<'a> {
     pub(crate) needless: Vec<&'a Manifest>,
     /// Backups that the policy does not cover, but that are retained because they may contain data that newer ones lack.
     pub(crate) spared: Vec<&'a Manifest>,
-    /// The last backup from before the latest loss. It stays.
+    /// The last backup from before the latest data loss. It is always retained.
     pub(crate) before_loss: Option<&'a Manifest>,
 }
 

@@ -64,8 +64,8 @@ pub struct Manifest {
     /// also taken after the loss, although earlier versions did not mark them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lost_at: Option<String>,
-    /// Whether it is the last backup from before a loss. A later backup sets this, so that retention still knows it once the backups that
-    /// were made during the loss are gone.
+    /// Whether it is the last backup from before a loss. A later backup sets this, so that retention still recognizes it after the backups
+    /// that were taken during the loss are deleted.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub before_loss: bool,
     /// Number of keys, excluding those that exist only to hold [moved data](annulus_redis::rdb::Taken), whose number is no
@@ -136,7 +136,7 @@ impl Manifest {
             return Ok(None);
         }
         if format != FORMAT {
-            let why = format!("{} says {format:?}; this version reads {FORMAT:?}", file.path());
+            let why = format!("{} has format {format:?}; this version supports {FORMAT:?}", file.path());
             return Err(Error::Invalid(why));
         }
         serde_json::from_value(value).map(Some).map_err(damaged)
@@ -195,12 +195,12 @@ pub(crate) async fn unfinished(folder: &Folder) -> Result<Vec<Manifest>, Error> 
     Ok(Listing::read_with(folder, read).await?.backups)
 }
 
-/// The backups in a folder, for unattended work that one bad manifest must not stop.
+/// The backups in a directory. Tolerates unreadable manifests, so that one cannot stop unattended jobs.
 #[derive(Default)]
 pub(crate) struct Listing {
     /// Newest first, each with the current name of its subdirectory.
     pub(crate) backups: Vec<Manifest>,
-    /// The names of backups whose manifests are corrupt, forbidden or of a later format, with the reasons.
+    /// The names of backups whose manifests are corrupt, inaccessible or in a newer format, with the reasons.
     pub(crate) unreadable: Vec<(String, Error)>,
 }
 

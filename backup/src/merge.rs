@@ -49,7 +49,7 @@ impl Merged {
         let mut merged: Option<Object> = None;
         for object in found {
             let object =
-                Object::decode(object).map_err(|error| format!("the object of a key is damaged: {error}"))?;
+                Object::decode(object).map_err(|error| format!("the object of a key is corrupt: {error}"))?;
             merged = Some(merged.map_or_else(|| object.clone(), |merged| merged.merge(&object)));
         }
         Ok(merged.map(|merged| (key, merged)))

@@ -126,7 +126,7 @@ impl Present {
                 }
                 Err(error) if error.is_final() || attempts == ATTEMPTS_MAX => return Err(error),
                 Err(error) => {
-                    tracing::warn!(%error, "reading hash slots of the cluster again");
+                    tracing::warn!(%error, "retrying a read of the cluster's hash slots");
                     attempts += 1;
                     tokio::time::sleep(LOOK_PAUSE).await;
                 }

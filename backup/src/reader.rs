@@ -130,7 +130,7 @@ impl Reader {
                     self.kept.lock().heard(member.incarnation, &look);
                     looks.insert(member.index, look);
                 }
-                Err(error) => tracing::debug!(member = member.name, error, "a node does not answer"),
+                Err(error) => tracing::debug!(member = member.name, error, "a node is not responding"),
             }
         }
         looks
@@ -165,8 +165,8 @@ impl Reader {
         choices.find(|choice| !choice.is_enough())?;
         let open = ring.members.iter().filter(|member| !member.gone && !kept.is_settled(member.incarnation));
         let names: Vec<&str> = open.map(|member| member.name.as_str()).collect();
-        let why = "do not answer, or keep writes for others that were away";
-        Some(format!("too few holders have all that was acknowledged; these nodes {why}: {}", names.join(", ")))
+        let why = "are unreachable, or hold hints for nodes that were down";
+        Some(format!("too few replicas have all acknowledged writes; these nodes {why}: {}", names.join(", ")))
     }
 
     /// Reads a span of whole hash slots into `batches`. `number` identifies the backup for which the nodes retain moved data.
@@ -183,7 +183,7 @@ impl Reader {
             let (mut batch, mut items, mut large) = (B::default(), Items::new(now_ms), Large::default());
             let mut taken = Taken::new(number);
             let unreadable =
-                |why| Error::Cluster(format!("a key of hash slots {next} to {end} cannot be read: {why}"));
+                |why| Error::Cluster(format!("a key in hash slots {next} to {end} cannot be read: {why}"));
             while let Some((stored, object)) = merged.next().await.map_err(Error::Cluster)? {
                 taken.add(&stored, &object);
                 let Some((stored, object)) = large.take(stored, object) else { continue };
@@ -257,8 +257,10 @@ impl Reader {
             }
             if Instant::now() >= until {
                 let (got, needed) = (exports.len(), choice.needed);
-                let why =
-                    format!("{got} of {needed} holders of hash slot {first} can be read: {}", failures.join(", "));
+                let why = format!(
+                    "{got} of {needed} replicas of hash slot {first} can be read: {}",
+                    failures.join(", ")
+                );
                 return Err(Error::Cluster(why));
             }
             tokio::time::sleep(LOOK_PAUSE).await;

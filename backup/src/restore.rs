@@ -138,7 +138,7 @@ pub(crate) async fn catch_up(
     if let Some(done) = known.as_ref().filter(|known| known.from == from.0 && known.is_done)
         && rdb::holds_keys(&**store).await.map_err(cluster_error)?
     {
-        let why = format!("this was restored before, at {}; nothing was written", done.at);
+        let why = format!("already restored at {}; nothing was written", done.at);
         progress.update(|report| (report.name, report.message) = (done.name.clone(), why));
         return Ok(None);
     }
@@ -240,10 +240,10 @@ async fn begin(
     }
     Err(Error::Invalid(match known.filter(|known| !known.is_done) {
         Some(Note { from, .. }) => format!(
-            "the cluster holds a part of {from}, whose restore was not completed; to remove that and begin with another backup, add --anew"
+            "the cluster holds an incomplete restore of {from}; to delete it and restore another backup, add --anew"
         ),
         None => String::from(
-            "the cluster holds keys, which a restore never replaces; restore into a new cluster, or choose keys",
+            "the cluster holds keys, which a restore never replaces; restore into a new cluster, or select keys to restore",
         ),
     }))
 }
@@ -251,9 +251,8 @@ async fn begin(
 /// Deletes all keys. The keys of a Redis RDB file are in arbitrary order, so they cannot be compared slot by slot to find those
 /// that it lacks.
 async fn make_room(store: &dyn KeyValue, from: &str, progress: &Progress) -> Result<(), Error> {
-    tracing::warn!(from, "removing the part of another restore");
-    progress
-        .update(|report| report.message = format!("the part of {from} that was restored before is being removed"));
+    tracing::warn!(from, "removing an earlier incomplete restore");
+    progress.update(|report| report.message = format!("removing the incomplete restore of {from}"));
     rdb::remove_all(store).await.map_err(Error::Cluster)?;
     match rdb::holds_keys(store).await.map_err(cluster_error)? {
         true => Err(Error::Cluster(format!("the cluster still holds keys of {from}"))),
@@ -320,7 +319,7 @@ async fn equalize(
         let place = folder.child(&file.name);
         let written = filler.restore_file(&place, file.bytes, Some(file.clone()), Some(&mut equal)).await;
         if matches!(written, Err(Error::Damaged { .. })) && Manifest::read(folder).await?.is_none() {
-            let why = "was removed while the cluster was made equal to it; the next one is taken";
+            let why = "was removed while it was being applied; continuing with the next backup";
             return Err(Error::Cluster(format!("{} {why}", folder.path())));
         }
         written?;
@@ -335,12 +334,12 @@ async fn equalize(
 fn found_nothing(source: &Source, options: &RestoreOptions) -> String {
     let holds = match source {
         Source::Backup(_, manifest) => {
-            format!("backup {} of {} holds {} keys", manifest.name, manifest.began_at, manifest.keys)
+            format!("backup {} from {} holds {} keys", manifest.name, manifest.began_at, manifest.keys)
         }
         Source::Rdb(file, _) => format!("{} was read", file.path()),
     };
     let wanted = options.keys.as_ref().map(|keys| format!("matches {} and ", String::from_utf8_lossy(keys)));
-    format!("nothing was restored: {holds}, and none that {}has not expired", wanted.unwrap_or_default())
+    format!("nothing was restored: {holds}, but no key {}is unexpired", wanted.unwrap_or_default())
 }
 
 /// Checks that the backup can be decrypted.
@@ -350,9 +349,9 @@ fn check_key(manifest: &Manifest, identity: Option<&Identity>) -> Result<(), Err
     if found.as_ref() == Some(key) {
         return Ok(());
     }
-    let found = found.map(|found| format!(", not that of {found}")).unwrap_or_default();
+    let found = found.map(|found| format!(", not the one for {found}")).unwrap_or_default();
     Err(Error::Credentials(format!(
-        "backup {} is encrypted for {key}: ANNULUS_BACKUP_IDENTITY has to be the secret key of that{found}",
+        "backup {} is encrypted for {key}: ANNULUS_BACKUP_IDENTITY must be the matching secret key{found}",
         manifest.name
     )))
 }
@@ -370,7 +369,7 @@ pub async fn wait_for_all(cluster: &dyn Cluster, wait_max: Duration, progress: &
         let away =
             join_all(asked).await.into_iter().find_map(|(name, look)| Some(format!("{name} ({})", look.err()?)));
         let Some(away) = away else { return Ok(()) };
-        let why = format!("a node does not answer: {away}");
+        let why = format!("a node is not responding: {away}");
         if Instant::now() >= until {
             return Err(Error::Cluster(why));
         }
@@ -405,17 +404,17 @@ async fn find(folder: &Folder, begun: &str, now_ms: u64) -> Result<Source, Error
         && let Some(other) = latest(dated.filter(|other| other.keys > 0))
     {
         return Err(Error::Invalid(format!(
-            "the latest backup, {} of {}, holds no keys, but {} of {} has {}; name the one that is wanted instead of the latest",
+            "the latest backup, {} from {}, holds no keys, but {} from {} has {}; specify a backup by name instead of the latest",
             chosen.name, chosen.began_at, other.name, other.began_at, other.keys
         )));
     }
     for newer in found.iter().take_while(|newer| *newer != chosen) {
         let why = if newer.is_of_future(now_ms) {
-            "it is dated in the future"
+            "its timestamp is in the future"
         } else {
-            "data was lost before it was made"
+            "it was taken after a data loss"
         };
-        tracing::warn!(newer.name, newer.began_at, newer.keys, why, "passing over a newer backup");
+        tracing::warn!(newer.name, newer.began_at, newer.keys, why, "skipping a newer backup");
     }
     Ok(Source::Backup(all.child(&chosen.name), Box::new(chosen.clone())))
 }

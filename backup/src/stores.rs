@@ -27,7 +27,7 @@ pub(crate) fn open(
         "s3" => Ok(Arc::new(s3(url, environment)?)),
         "gs" => Ok(Arc::new(google(url, environment)?)),
         "az" => Ok(Arc::new(azure(url, environment)?)),
-        other => Err(format!("{other}:// is none of file://, s3://, gs:// and az://")),
+        other => Err(format!("{other}:// is not supported; use file://, s3://, gs:// or az://")),
     }
 }
 

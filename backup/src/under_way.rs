@@ -12,7 +12,7 @@ const ASK_MAX: Duration = Duration::from_secs(20);
 const RENEW_PAUSE: Duration = Duration::from_secs(60);
 
 /// The message for a backup that is not registered when it completes.
-pub(crate) const MOVES_NOT_KEPT: &str = "what clients have moved to another hash slot during the backup may be missing in it: the nodes took no writes, or had no room to keep it";
+pub(crate) const MOVES_NOT_KEPT: &str = "data that clients moved to another hash slot during the backup may be missing from it: the nodes accepted no writes, or had no space to retain that data";
 
 /// Registers a backup, and returns its number. Returns `None` on failure, because an unregistered backup is better than none.
 pub(crate) async fn begin(cluster: &dyn Cluster) -> Option<u64> {
@@ -52,7 +52,7 @@ pub(crate) async fn end(cluster: &dyn Cluster, number: Option<u64>) {
     if let Some(number) = number
         && let Err(error) = cluster.end_backup(number).await
     {
-        tracing::warn!(error, "the nodes were not told that the backup has ended");
+        tracing::warn!(error, "cannot notify the nodes that the backup has finished");
     }
 }
 

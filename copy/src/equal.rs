@@ -167,7 +167,7 @@ impl Copier {
             return Ok(());
         }
         Err(SourceError::Lost(format!(
-            "it has {total} keys, and the cluster more than twice as many: it may have lost its data. Nothing is deleted; the copy goes on once they are back. To have only what the source holds now, begin again with --anew, or by deleting the Job"
+            "it has {total} keys, and the cluster has more than twice as many: it may have lost its data. Nothing is deleted; the copy resumes when the keys are back. To keep only the source's current keys, restart with --anew, or delete the Job"
         )))
     }
 
@@ -307,7 +307,7 @@ impl Copier {
             *times += 1;
             if *times > DIFFERENT_MAX {
                 self.different.remove(&key);
-                return self.skip(&key, "it was copied, and is different still");
+                return self.skip(&key, "it still differs after being copied");
             }
         }
         self.copied.add(key, Instant::now());
@@ -317,7 +317,7 @@ impl Copier {
         self.progress.update(|report| report.skipped += 1);
         if self.progress.report().skipped <= NAMED_MAX {
             let name = String::from_utf8_lossy(&key.name);
-            tracing::warn!(key = %name, database = key.database, why, "a key is not copied");
+            tracing::warn!(key = %name, database = key.database, why, "a key was not copied");
         }
     }
 
@@ -325,7 +325,7 @@ impl Copier {
         self.lasting += u64::from(lasting > 0);
         if lasting > 0 && self.lasting <= NAMED_MAX {
             let name = String::from_utf8_lossy(&key.name);
-            tracing::warn!(key = %name, database = key.database, lasting, "fields of a key do not expire by themselves any more");
+            tracing::warn!(key = %name, database = key.database, lasting, "fields of a key were copied without their expiry");
         }
     }
 
@@ -346,14 +346,14 @@ impl Copier {
     fn tell(&self) {
         let changes = self.changes.lock();
         let age = changes.age(Instant::now());
-        let behind = format!("{} changes wait, the oldest for {age:.1?}", changes.len());
+        let behind = format!("{} changes pending, the oldest for {age:.1?}", changes.len());
         let work = match &self.pass {
             _ if self.failure.is_some() => {
-                format!("the cluster does not take all keys: {}", self.failure.as_deref().unwrap_or_default())
+                format!("the cluster does not accept all keys: {}", self.failure.as_deref().unwrap_or_default())
             }
             Some(Pass::Source { compares: false, .. }) => String::from("copying"),
             Some(_) => String::from("comparing all keys"),
-            None if self.end.is_some() => format!("ending; {} keys are to be compared", self.copied.len()),
+            None if self.end.is_some() => format!("finishing; {} keys left to compare", self.copied.len()),
             None if age > BEHIND => {
                 String::from("all keys were compared, but they change faster than they are copied")
             }

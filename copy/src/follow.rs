@@ -67,12 +67,12 @@ impl Follower {
             Err(SourceError::Refused(why)) => why,
             followed => return followed,
         };
-        tracing::info!(server = %address, why, "no stream of changes: listening to notifications");
+        tracing::info!(server = %address, why, "no replication stream: using keyspace notifications");
         let why = match notifications(access, address, control, changes).await {
             Err(SourceError::Refused(why)) => why,
             followed => return followed.map(|follower| (follower, false)),
         };
-        tracing::warn!(server = %address, why, "no notifications either: changes are found by comparing all keys");
+        tracing::warn!(server = %address, why, "no keyspace notifications either: detecting changes by comparing all keys");
         Ok((Self::None, false))
     }
 
@@ -112,7 +112,7 @@ pub async fn history(control: &mut Link) -> Result<(String, u64), SourceError> {
     let field = |name: &str| told.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
     let offset = field("master_repl_offset").and_then(|offset| offset.parse().ok());
     let (Some(history), Some(offset)) = (field("master_replid"), offset) else {
-        return Err(SourceError::Refused(String::from("INFO replication tells of no history")));
+        return Err(SourceError::Refused(String::from("INFO replication reports no replication ID or offset")));
     };
     Ok((history.to_owned(), offset))
 }
@@ -161,7 +161,7 @@ async fn stream(
         }
         return Ok((follower, earlier.is_some()));
     }
-    Err(SourceError::Refused(String::from("the server sends its replicas nothing but copies of all data")))
+    Err(SourceError::Refused(String::from("the server offers its replicas only full resynchronization")))
 }
 
 /// If the server is a replica, connects to the primary at the top of its chain. Returns `None` if it is a primary.
@@ -174,7 +174,7 @@ async fn primary_of(access: &Access, control: &mut Link) -> Result<Option<Link>,
         let address = Address { host: host.to_owned(), port: port.parse().unwrap_or(0) };
         let opened = Link::open(access, &address).await;
         found =
-            Some(opened.map_err(|error| SourceError::Refused(format!("its primary cannot be asked: {error}")))?);
+            Some(opened.map_err(|error| SourceError::Refused(format!("cannot connect to its primary: {error}")))?);
     }
     Ok(found)
 }
@@ -203,7 +203,7 @@ async fn learn_database(control: &mut Link, position: &StreamPosition) -> Result
         }
         tokio::time::sleep(PATIENCE / 10).await;
     }
-    Err(SourceError::Refused(String::from("the stream does not name its database")))
+    Err(SourceError::Refused(String::from("the replication stream does not specify its database")))
 }
 
 async fn read_stream(
@@ -260,7 +260,7 @@ async fn notifications(
             true
         }
         Err(why) => {
-            tracing::warn!(server = %address, %why, "notify-keyspace-events has to be EA, or changes are found late");
+            tracing::warn!(server = %address, %why, "notify-keyspace-events must be EA, or changes are detected late");
             false
         }
     };

@@ -90,7 +90,7 @@ async fn begin(
     let own = before.filter(|note| note.from == from);
     if let Some(done) = own.as_ref().filter(|note| note.is_done && !anew) {
         let why =
-            format!("{from} was copied before, at {}; nothing was written, and --anew copies it again", done.at);
+            format!("{from} was already copied at {}; nothing was written. Use --anew to copy it again", done.at);
         progress.update(|report| report.message = why);
         return Ok(None);
     }
@@ -132,14 +132,14 @@ async fn follow(
         match lost {
             // A refusal is fatal only before the first successful connection. Later, the source is probably being reconfigured.
             SourceError::Refused(why) if !was_there => {
-                let why = format!("the source refuses: {why}");
+                let why = format!("the source refused a request: {why}");
                 // For a resumed migration the error is transient, because the next process gets a password that was changed
                 // meanwhile.
                 return Err(if goes_on { Error::Cluster(why) } else { Error::Invalid(why) });
             }
             error => {
-                tracing::warn!(%error, "the source is lost; trying again");
-                progress.update(|report| report.message = format!("the source is lost: {error}"));
+                tracing::warn!(%error, "lost the connection to the source; retrying");
+                progress.update(|report| report.message = format!("lost the connection to the source: {error}"));
             }
         }
         tokio::time::sleep(LOST_PAUSE).await;

@@ -97,8 +97,8 @@ impl Access {
     /// Parses `redis://USER:PASSWORD@HOST:PORT` or `rediss://…`. Certificates, and any credentials that the URL omits, come from
     /// the environment.
     pub fn read(url: &str, environment: &BTreeMap<String, String>) -> anyhow::Result<Self> {
-        let uri: http::Uri = url.parse().context("it is no URL")?;
-        let authority = uri.authority().context("it names no host")?.as_str();
+        let uri: http::Uri = url.parse().context("it is not a valid URL")?;
+        let authority = uri.authority().context("it has no host")?.as_str();
         let (user, password) = match authority.rsplit_once('@') {
             Some((login, _)) => login.split_once(':').unwrap_or((login, "")),
             None => ("", ""),
@@ -110,12 +110,12 @@ impl Access {
         let (user, password) = (given(user, "REDIS_USERNAME"), given(password, "REDIS_PASSWORD"));
         let login = password.map(|password| user.into_iter().chain([password]).collect());
         let host = uri.host().unwrap_or_default().trim_start_matches('[').trim_end_matches(']').to_owned();
-        anyhow::ensure!(!host.is_empty(), "it names no host");
-        anyhow::ensure!(uri.path().len() < 2, "it names a database; all of them are copied");
+        anyhow::ensure!(!host.is_empty(), "it has no host");
+        anyhow::ensure!(uri.path().len() < 2, "it specifies a database, but all of them are copied");
         let tls = match uri.scheme_str() {
             Some("redis") => None,
             Some("rediss") => Some(Arc::new(trust(environment)?)),
-            _ => anyhow::bail!("it begins neither with redis:// nor with rediss://"),
+            _ => anyhow::bail!("it must start with redis:// or rediss://"),
         };
         let address = Address { host, port: uri.port_u16().unwrap_or(6379) };
         Ok(Self { address, login: login.unwrap_or_default(), tls })
@@ -214,7 +214,7 @@ impl<R: AsyncRead + Send + Unpin> Incoming<R> {
 
     /// Reads the next reply. Strings longer than `string_bytes_max` are skipped and returned as empty.
     pub async fn next(&mut self, string_bytes_max: u64) -> io::Result<Reply> {
-        let damaged = || io::Error::new(ErrorKind::InvalidData, "this is not the protocol of Redis");
+        let damaged = || io::Error::new(ErrorKind::InvalidData, "the response is not in the Redis protocol");
         let line = loop {
             let mut line = Vec::new();
             self.bytes += (&mut self.from).take(LINE_BYTES_MAX).read_until(b'\n', &mut line).await? as u64;
@@ -275,7 +275,7 @@ impl Link {
         };
         let connected: io::Result<Stream> = timeout(CONNECT_TIMEOUT, connecting)
             .await
-            .unwrap_or_else(|_| Err(io::Error::new(ErrorKind::TimedOut, "no answer")));
+            .unwrap_or_else(|_| Err(io::Error::new(ErrorKind::TimedOut, "no response")));
         let (from, to) = split(connected.map_err(|error| lost(error.to_string()))?);
         let mut link = Self { incoming: Incoming::new(from), to };
         if !access.login.is_empty() {
@@ -302,7 +302,7 @@ impl Link {
         let mut replies = Vec::with_capacity(requests.count);
         for _ in 0..requests.count {
             let reply = timeout(REPLY_TIMEOUT, self.incoming.next(u64::MAX)).await;
-            let reply = reply.unwrap_or_else(|_| Err(io::Error::new(ErrorKind::TimedOut, "no answer")));
+            let reply = reply.unwrap_or_else(|_| Err(io::Error::new(ErrorKind::TimedOut, "no response")));
             replies.push(reply.map_err(lost)?);
         }
         Ok(replies)

@@ -91,7 +91,7 @@ impl Source {
         let (mut addresses, mut slots) = (Vec::new(), Vec::new());
         for range in slots_of(&mut first).await? {
             let (range, address) = primary(range, &asked)
-                .ok_or_else(|| SourceError::Lost(String::from("CLUSTER SLOTS names no primary")))?;
+                .ok_or_else(|| SourceError::Lost(String::from("CLUSTER SLOTS lists no primary")))?;
             let server = addresses.iter().position(|known| *known == address).unwrap_or(addresses.len());
             if server == addresses.len() {
                 addresses.push(address);
@@ -133,7 +133,7 @@ impl Source {
     /// Fails if a server has stopped reporting changes.
     pub fn check(&self) -> Result<(), SourceError> {
         match self.servers.iter().find(|server| server.follower.has_ended()) {
-            Some(server) => Err(SourceError::Lost(format!("{} sends no changes any more", server.address))),
+            Some(server) => Err(SourceError::Lost(format!("{} has stopped sending changes", server.address))),
             None => Ok(()),
         }
     }
@@ -187,14 +187,13 @@ impl Source {
                 continue;
             };
             if !server.select(database).await? {
-                let why =
-                    format!("{} has keys in database {database}, and does not let it be selected", server.address);
+                let why = format!("{} has keys in database {database}, but refuses to select it", server.address);
                 return Err(SourceError::Refused(why));
             }
             let count = KEYS_MAX.to_string();
             let page = server.link.ask(&[b"SCAN", &from.cursor, b"COUNT", count.as_bytes()]).await?.elements();
             let [Reply::String(next), Reply::Array(names)] = &page[..] else {
-                return Err(SourceError::Lost(String::from("SCAN has answered something else")));
+                return Err(SourceError::Lost(String::from("unexpected reply to SCAN")));
             };
             from.cursor = next.clone();
             if next == "0" {

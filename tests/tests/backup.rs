@@ -267,7 +267,7 @@ fn a_restore_that_failed_begins_anew_from_another_backup() -> anyhow::Result<()>
     ensure!(count(&mut to)? > 0, "nothing of the damaged one was restored, so this shows nothing");
     // Clients may have been admitted since, so a different Job does not resume the restore.
     let other_job = guest_with(&other, &["restore", "--from", &damaged], &[("ANNULUS_JOB_UID", "another")])?;
-    ensure!(report(&other_job)?["message"].to_string().contains("was not completed"), "{other_job:?}");
+    ensure!(report(&other_job)?["message"].to_string().contains("holds an incomplete restore"), "{other_job:?}");
     let refused = guest(&other, &["restore", "--from", &good])?;
     let why = report(&refused)?["message"].as_str().context("no message")?.to_owned();
     ensure!(refused.status.code() == Some(2) && why.contains("--anew"), "{why}");
@@ -409,7 +409,7 @@ fn backup_to_a_full_disk_fails_immediately_with_a_clear_error() -> anyhow::Resul
     let url = format!("file://{}", folder.path().display());
     let output = run(&mut command, &ring, &["backup", "--to", &url])?;
     let log = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.code() == Some(2) && log.contains("there is no room for the backup"), "{log}");
+    ensure!(output.status.code() == Some(2) && log.contains("not enough space for backup"), "{log}");
     ensure!(log.lines().last().is_some_and(|line| line.starts_with('{')), "something is left: {log}");
     ring.stop()
 }
@@ -449,7 +449,7 @@ fn backups_after_data_loss_do_not_displace_the_last_good_backup() -> anyhow::Res
     let after_loss = [("ANNULUS_AFTER_LOSS", "true")];
     backup("rest-1", &after_loss)?;
     let said = backup("rest-2", &after_loss)?;
-    ensure!(said["afterLoss"] == true && said["message"].to_string().contains("whole of "), "{said}");
+    ensure!(said["afterLoss"] == true && said["message"].to_string().contains("whole from "), "{said}");
     ensure!(folder.path().join("whole").exists() && !folder.path().join("rest-1").exists());
 
     let restored = guest(&ring, &["restore", "--from", &format!("{url}/latest"), "--only-missing"])?;
@@ -458,7 +458,7 @@ fn backups_after_data_loss_do_not_displace_the_last_good_backup() -> anyhow::Res
     let nothing = guest(&ring, &["restore", "--from", &url, "--keys", "odl:*"])?;
     let said = report(&nothing)?["message"].to_string();
     ensure!(
-        nothing.status.code() == Some(2) && said.contains("holds 100 keys, and none that matches odl:*"),
+        nothing.status.code() == Some(2) && said.contains("holds 100 keys, but no key matches odl:*"),
         "{said}"
     );
 
@@ -467,7 +467,7 @@ fn backups_after_data_loss_do_not_displace_the_last_good_backup() -> anyhow::Res
     backup("empty", &[])?;
     let refused = guest(&other, &["restore", "--from", &url])?;
     let said = report(&refused)?["message"].to_string();
-    ensure!(refused.status.code() == Some(2) && said.contains("but whole of "), "{said}");
+    ensure!(refused.status.code() == Some(2) && said.contains("but whole from "), "{said}");
     ensure!(guest(&other, &["restore", "--from", &format!("{url}/empty")])?.status.success(), "it is asked for");
     ring.stop()?;
     other.stop()

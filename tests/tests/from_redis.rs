@@ -270,7 +270,7 @@ fn many_keys_come_over_while_the_source_is_busy() -> anyhow::Result<()> {
     println!("killed with a node, and started again, it was as far after {:?}", since.elapsed());
     let since = Instant::now();
     source.restart()?;
-    copying.wait_for("the source is lost")?;
+    copying.wait_for("lost the connection to the source")?;
     copying.wait_for("all keys are equal")?;
     println!("after a new start of the source it was as far after {:?}", since.elapsed());
 

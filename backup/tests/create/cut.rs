@@ -60,7 +60,7 @@ async fn backup_without_a_new_cut_completes_with_a_warning() {
         cluster.0.failing.lock().extend((0..3).map(|node| (node, SnapshotStep::Pause)));
     };
     let (manifest, message) = back_up(&cluster, fill_disks).await;
-    assert!(manifest.cut.is_none() && message.contains("not one consistent cut"), "{message}");
+    assert!(manifest.cut.is_none() && message.contains("not a point-in-time snapshot"), "{message}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -177,7 +177,7 @@ async fn older_backups_that_may_have_more_data_are_retained() {
     create(cluster, &to, &options, &progress).await.unwrap();
     let names: Vec<String> = backups(&to).await.unwrap().into_iter().map(|backup| backup.name).collect();
     assert_eq!(names, ["new", "of-another", "whole"]);
-    assert!(progress.report().message.starts_with("whole of "), "{}", progress.report().message);
+    assert!(progress.report().message.starts_with("whole from "), "{}", progress.report().message);
 }
 
 /// Each failed backup has a different name, and `keep` deletes nothing until one succeeds. A backup that is still running after a
@@ -256,7 +256,7 @@ async fn foreign_manifest_is_ignored_and_corrupt_manifest_is_reported() {
 }
 
 #[tokio::test]
-async fn retention_spares_the_last_backup_before_a_loss_and_passes_over_a_corrupt_manifest() {
+async fn retention_keeps_the_last_backup_before_a_loss_and_skips_a_corrupt_manifest() {
     let (place, to) = folder();
     std::fs::create_dir(place.path().join("corrupt")).unwrap();
     std::fs::write(place.path().join("corrupt/manifest.json"), "{").unwrap();
@@ -304,7 +304,7 @@ async fn backup_stops_when_another_process_has_resumed_it() {
         create(cluster(-1, Duration::from_millis(2)), &to, &second, &Progress::default()).await
     });
     let error = first.unwrap_err();
-    assert!(error.is_final() && error.to_string().contains("another program"), "{error}");
+    assert!(error.is_final() && error.to_string().contains("another process"), "{error}");
     let manifest = second.unwrap();
     check(&place, &manifest);
     assert_eq!(verify(&to.child("one"), &manifest, None).await.unwrap().len(), 0);

@@ -89,7 +89,7 @@ async fn missing_list_permission_is_explained() {
         _ => Fate::Served,
     });
     let error = make(&served.await, "a", None, &Progress::default()).await.unwrap_err();
-    assert!(error.is_final() && error.to_string().contains("may list the bucket"), "{error}");
+    assert!(error.is_final() && error.to_string().contains("cannot list the bucket"), "{error}");
 }
 
 #[tokio::test]
@@ -117,7 +117,7 @@ async fn backup_to_a_full_store_fails_immediately_and_deletes_its_files() {
     });
     let served = served.await;
     let error = make(&served, "a", None, &Progress::default()).await.unwrap_err();
-    assert!(error.is_final() && error.to_string().contains("there is no room"), "{error}");
+    assert!(error.is_final() && error.to_string().contains("not enough space"), "{error}");
     assert_eq!(served.files(), Vec::<String>::new());
     assert!(served.count(Action::Part) < 10, "it was tried on and on");
 }
