@@ -38,15 +38,15 @@ expect() {
         --screenshot="$SHOTS/$name-$width-$scheme.png" "http://127.0.0.1:$((port + 3000))/ui" 2>>"$scratch/browser.log"
     done
   done
-  echo "the page $name says what is so"
+  echo "the page $name is correct"
 }
 
 timeout 120 sh -c "until grep -q 'Try in another' '$scratch/log'; do sleep 0.5; done"
-expect at-rest "All is well" "node-2" "20,000" "3 copies of each key"
+expect at-rest "Healthy" "node-2" "20,000" "3 copies of each key"
 "$node" dev scale 5 --dir "$scratch/ring" >/dev/null &
-expect moving "Moving data" "node-4" "receives"
+expect moving "Moving data" "node-4" "receiving"
 wait $!
 pid=$("$node" dev status --json --dir "$scratch/ring" | sed -n 's/.*"pid": *\([0-9]*\).*/\1/p' | tail -n 1)
 kill -STOP "$pid"
-expect with-a-node-away "is away"
+expect with-a-node-down "is unreachable"
 kill -CONT "$pid"

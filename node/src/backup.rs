@@ -201,7 +201,7 @@ impl Backups {
             }
             match damaged {
                 0 => Ok(()),
-                _ => Err(Error::Invalid(format!("{damaged} files are damaged"))),
+                _ => Err(Error::Invalid(format!("{damaged} files are corrupt"))),
             }
         };
         list.await.inspect_err(|error| eprintln!("{error}"))
@@ -223,7 +223,7 @@ pub fn run() -> String {
 /// Returns the error for a run that a signal has interrupted. `said` is the last progress message.
 fn interrupted(said: &str) -> Error {
     let said = if said.is_empty() { String::new() } else { format!(" ({said})") };
-    Error::Cluster(format!("it was interrupted, and goes on when it is started again{said}"))
+    Error::Cluster(format!("interrupted; run it again to resume{said}"))
 }
 
 impl GuestArguments {

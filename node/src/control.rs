@@ -58,7 +58,7 @@ pub(crate) fn check_role<T>(request: &Request<T>, role: Role) -> Result<(), Stat
         return Ok(());
     }
     tracing::warn!(?caller, "request refused: only the {role} may send it");
-    Err(Status::permission_denied(format!("nothing was done: this takes a certificate of the cluster's {role}")))
+    Err(Status::permission_denied(format!("request refused: it requires the certificate of the cluster's {role}")))
 }
 
 /// Returns the node's status. All fields that describe the ring refer to the same epoch.

@@ -34,8 +34,8 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let converted = converted.with_context(|| format!("reading {}", path.display()))?;
     let Converted { keys, lasting, expired, left_out, libraries } = converted;
     eprintln!(
-        "{keys} keys converted, of which {lasting} have fields or members that do not expire by themselves any more; left out: \
-         {expired} that had expired, {left_out} that cannot be stored. {libraries} libraries of functions converted"
+        "{keys} keys converted, of which {lasting} lost the expiry of their fields or members; skipped: \
+         {expired} expired keys, {left_out} that cannot be stored. {libraries} function libraries converted"
     );
     Ok(())
 }

@@ -45,7 +45,7 @@ pub struct Guest {
 #[derive(Debug, thiserror::Error)]
 pub enum GuestError {
     /// None of the nodes returned a ring.
-    #[error("no node answers: {0}")]
+    #[error("no node responds: {0}")]
     NobodyThere(String),
     /// The ring document cannot be parsed.
     #[error(transparent)]

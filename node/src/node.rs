@@ -118,10 +118,10 @@ pub enum NodeError {
     #[error(transparent)]
     Engine(#[from] EngineError),
     /// The engine has failed and must be reopened. All acknowledged writes are on disk.
-    #[error("storage is broken; the node has to start again")]
+    #[error("storage has failed; the node must restart")]
     Broken,
     /// A server exited unexpectedly.
-    #[error("the {0} server ended: {1}")]
+    #[error("the {0} server stopped: {1}")]
     Server(&'static str, String),
 }
 

@@ -155,7 +155,7 @@ pub enum InstallError {
     #[error("the ring is not signed by this cluster's operator")]
     Signature,
     /// Its epoch is too far ahead.
-    #[error("the ring's epoch {epoch} is more than {EPOCH_STEP_MAX} above epoch {current}, which is in force")]
+    #[error("the ring's epoch {epoch} is more than {EPOCH_STEP_MAX} above the current epoch {current}")]
     Epoch {
         /// The document's epoch.
         epoch: u64,

@@ -128,7 +128,7 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
     let memory_bytes = arguments.memory_bytes.unwrap_or_else(available_bytes);
     let memory = MemoryBudgets::of(memory_bytes);
     limit_huge_pages(memory_bytes);
-    tracing::info!(mebibytes = memory_bytes >> 20, "memory to divide");
+    tracing::info!(mebibytes = memory_bytes >> 20, "memory budget");
     let limits = limits(&arguments, &memory);
     warn_of_retired_flags(&arguments);
     let tls = credentials(&arguments)?;
@@ -164,7 +164,7 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
 fn warn_of_retired_flags(arguments: &Arguments) {
     if arguments.flush_allowed {
         tracing::warn!(
-            "--flush-allowed has no effect: FLUSHALL is a right of users; `-flushall` in the ACL file takes it from one"
+            "--flush-allowed has no effect: FLUSHALL is controlled by user ACLs; deny it with `-flushall` in the ACL file"
         );
     }
     if arguments.transfer_bytes_per_second.is_some() {
@@ -187,8 +187,8 @@ fn credentials(arguments: &Arguments) -> anyhow::Result<Option<Arc<Tls>>> {
         }
         None if address.ip().is_loopback() || arguments.insecure => Ok(None),
         None => anyhow::bail!(
-            "whoever reaches {address} could read and delete everything; give the node its credentials with \
-             --peer-tls DIR, or allow that with --insecure"
+            "anyone who can reach {address} could read and delete all data; provide the node's credentials with \
+             --peer-tls DIR, or accept the risk with --insecure"
         ),
     }
 }
@@ -229,7 +229,7 @@ async fn usable_volume(
                 ring
             }
         };
-        unusable.take_over(cluster, &ring).context("taking over the data of another cluster")?;
+        unusable.take_over(cluster, &ring).context("adopting the data of another cluster")?;
     }
 }
 
@@ -295,7 +295,7 @@ fn stop_on_signals(shutdown: &CancellationToken, delay: Duration, end_with_stdin
     tokio::spawn(async move {
         stop_signal.await;
         if !delay.is_zero() {
-            tracing::info!(?delay, "stopping soon: clients may still be sent here");
+            tracing::info!(?delay, "stopping soon: clients may still be routed to this node");
             tokio::time::sleep(delay).await;
         }
         tracing::info!("stopping: completing client requests");

@@ -27,7 +27,7 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
     let (address, probes) =
         net::tcp_incoming(http).await.with_context(|| format!("listening on {http} for probes"))?;
     tokio::spawn(http::serve_pages(probes, pages(sidecar.metrics()), HTTP_CONNECTIONS_MAX, stop.clone()));
-    tracing::info!(port, http = %address, "the store is on localhost");
+    tracing::info!(port, http = %address, "the store is available on localhost");
     sidecar.serve(stop).await;
     Ok(())
 }

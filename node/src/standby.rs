@@ -41,7 +41,7 @@ pub async fn run(
     tls: Option<Arc<Tls>>,
     shutdown: &CancellationToken,
 ) -> Option<SignedRing> {
-    tracing::error!(reason = report.reason.as_str_name(), "this node serves nobody: {}", report.message);
+    tracing::error!(reason = report.reason.as_str_name(), "this node is not serving requests: {}", report.message);
     let stop = shutdown.child_token();
     let mut tasks = JoinSet::new();
     // The node will listen on the same port next. `open` is dropped with the listener, which signals that the port is free.
@@ -70,7 +70,7 @@ pub async fn run(
     tasks.spawn(async move {
         let served = server.serve_with_incoming_shutdown(peer, ended.cancelled_owned()).await;
         if let Err(error) = served {
-            tracing::warn!(%error, "the peer server ended");
+            tracing::warn!(%error, "the peer server stopped");
         }
     });
     let ring = tokio::select! {

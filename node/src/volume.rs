@@ -78,7 +78,7 @@ impl Volume {
             // had the data.
             let before = directory.incarnation();
             directory.renew()?;
-            tracing::warn!(%before, now = %directory.incarnation(), "the data is gone; this node starts as a new member");
+            tracing::warn!(%before, now = %directory.incarnation(), "the data is missing; this node starts as a new member");
         }
         let theirs = theirs.unwrap_or(cluster);
         let incarnation = Some(directory.incarnation());
@@ -140,7 +140,7 @@ impl Report {
         }
         match self.ring.as_ref().and_then(ring_of) {
             Some(held) if held.hash_key == ring.hash_key => Ok(()),
-            _ => Err(format!("{}, which the ring has nothing to do with", self.message)),
+            _ => Err(format!("{}, which is unrelated to this ring", self.message)),
         }
     }
 }
@@ -156,7 +156,7 @@ impl Unusable {
         // Store the ring first: after a crash between the two steps, it shows which cluster the data belongs to.
         ring_state::store(&engine, ring)?;
         directory.bind_cluster(cluster)?;
-        tracing::info!(before = ?self.report.cluster, now = %cluster, "took over the data of another cluster");
+        tracing::info!(before = ?self.report.cluster, now = %cluster, "adopted the data of another cluster");
         Ok(())
     }
 }

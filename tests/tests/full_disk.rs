@@ -141,7 +141,7 @@ fn expiry_frees_the_disks_and_writes_resume() -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_cache_takes_five_times_its_disks_without_refusing_a_write() -> anyhow::Result<()> {
+fn a_cache_accepts_writes_of_five_times_its_disk_size() -> anyhow::Result<()> {
     let mut ring = SmallRing::start(&["--eviction", "allkeys-lrm"])?;
     for _ in 0..5 {
         ring.filler.write(DISK_BYTES, 2 * TIMEOUT)?;

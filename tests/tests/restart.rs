@@ -75,7 +75,7 @@ fn work(ring: &Ring, node: u16, client: u64, stop: &AtomicBool) -> Tally {
                 tally.unsure += added;
                 // With overloaded CPUs, some of the clients that contend for one key time out.
                 let is_late = |why: &str| is_of_one_key && error.to_string().contains(why);
-                if is_late("timed out") || is_late("no answer") {
+                if is_late("timed out") || is_late("no response") {
                     println!("node {node} after {:?}: {error}", began.elapsed());
                 } else if error.code().is_some() {
                     tally.error_replies.push(format!("node {node} after {:?}: {error}", began.elapsed()));

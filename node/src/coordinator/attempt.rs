@@ -79,7 +79,7 @@ impl AttemptError {
             | Self::Overdue(_)
             | Self::Request(RequestError::Unavailable { .. } | RequestError::TimedOut(_)) => self,
             Self::Request(error) => {
-                let missing = format!("{error}; it may have taken place");
+                let missing = format!("{error}; it may have been applied");
                 Self::Request(RequestError::Unavailable { got: 0, need: 1, missing })
             }
         }

@@ -184,9 +184,7 @@ impl Coordinator {
         let have_waited = replica.announced_flushes().end(flush.id);
         match stored {
             Ok(()) if have_waited => reply::Result::Now(replica.now().0),
-            Ok(()) => {
-                failed(failure::Code::Unavailable, "it was told too late: keys that were changed may be left")
-            }
+            Ok(()) => failed(failure::Code::Unavailable, "the flush arrived too late: modified keys may remain"),
             Err(error) => self.refusal(error),
         }
     }

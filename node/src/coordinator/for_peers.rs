@@ -133,7 +133,9 @@ impl Coordinator {
             Some(Operation::Expired(expired)) => Ok(self.deliver_expired(&expired)),
             Some(Operation::Subscribers(asked)) => Ok(self.subscribers_for(&asked)),
             Some(Operation::ListClients(asked)) => Ok(self.clients_for(&asked)),
-            Some(Operation::Wait(wait)) => self.waits_for(&wait).ok_or_else(|| invalid("no such node can wait")),
+            Some(Operation::Wait(wait)) => {
+                self.waits_for(&wait).ok_or_else(|| invalid("the wait request names an invalid node"))
+            }
             Some(Operation::Called(number)) => {
                 replica.lines.tell(number);
                 Ok(reply::Result::Stored(Stored::default()))
@@ -152,7 +154,7 @@ impl Coordinator {
         answer.map(Handled::Done)
     }
 
-    /// Reads the object that is kept for another member.
+    /// Reads the hint that is stored for another member.
     async fn read_hint_for(
         &self,
         token: Token,
@@ -176,7 +178,7 @@ impl Coordinator {
     ) -> Result<Handled, reply::Result> {
         // A sender with an old ring may not know that this node is leaving. Hints stored here could be lost when it is removed.
         if !installed.me.is_some_and(|me| installed.view.owns(me)) {
-            return Err(failed(failure::Code::NotAReplica, "this node stands in for nobody"));
+            return Err(failed(failure::Code::NotAReplica, "this node does not accept hints"));
         }
         let target = uuid_from("incarnation", &hint.incarnation).map_err(invalid)?;
         let held = self.parts.replica.hints.hold(target, token, key, hint.object).await;
@@ -237,7 +239,7 @@ impl Coordinator {
     ) -> Result<reply::Result, reply::Result> {
         let placement = installed.placement(installed.view.token(key));
         if !installed.me.is_some_and(|me| placement.names(me)) {
-            return Err(failed(failure::Code::NotAReplica, "this node is no replica of the key"));
+            return Err(failed(failure::Code::NotAReplica, "this node is not a replica of the key"));
         }
         // Older releases send a change to any replica of the key. Newer ones send a transaction to the leader.
         if let Some(change) = message.change {

@@ -49,7 +49,7 @@ impl Coordinator {
                 None if is_open => {
                     let why = match answer {
                         Ok(reply::Result::Failure(failure)) => failure.message,
-                        _ => format!("{} (no answer; it may have carried out the request)", peer.name()),
+                        _ => format!("{} (no response; it may have executed the request)", peer.name()),
                     };
                     return Err(RequestError::Uncertain(why).into());
                 }

@@ -25,58 +25,50 @@ impl Collector for NodeMetrics {
         let hints_since_ms = replica.hints.oldest_ms().unwrap_or_else(|| replica.now_ms());
         let hint_age_seconds = replica.now_ms().saturating_sub(hints_since_ms) / 1000;
         let gauges = [
-            ("annulus_ready", "Whether this node may be sent requests", u64::from(node.ready)),
-            ("annulus_ring_epoch", "Epoch of the ring installed", node.epoch),
-            ("annulus_keys", "Keys stored here, tombstones left out", node.keys),
-            ("annulus_stored_bytes", "Bytes of keys and objects stored here", node.bytes),
+            ("annulus_ready", "Whether this node is ready for requests", u64::from(node.ready)),
+            ("annulus_ring_epoch", "Epoch of the installed ring", node.epoch),
+            ("annulus_keys", "Keys stored on this node, excluding tombstones", node.keys),
+            ("annulus_stored_bytes", "Bytes of keys and objects stored on this node", node.bytes),
             ("annulus_hints", "Hints held for other members", node.hints),
             ("annulus_hint_bytes", "Bytes of hints held for other members", node.hint_bytes),
-            ("annulus_hint_age_seconds", "Age of the oldest write that a hint holds", hint_age_seconds),
+            ("annulus_hint_age_seconds", "Age of the oldest hinted write", hint_age_seconds),
             (
                 "annulus_tombstones",
-                "Deleted keys whose marks are still stored here",
+                "Tombstones of deleted keys stored on this node",
                 replica.counters().dead(0..usize::from(SLOTS)),
             ),
-            ("annulus_copying_partitions", "Partitions being copied here", node.copying_partitions.into()),
-            ("annulus_moved_bytes", "Bytes received by moves since the start", node.moved_bytes),
+            ("annulus_copying_partitions", "Partitions being copied to this node", node.copying_partitions.into()),
+            ("annulus_moved_bytes", "Bytes received by rebalancing since startup", node.moved_bytes),
             (
                 "annulus_handed_out_bytes",
-                "Bytes sent to members that copy from here",
+                "Bytes sent to members that copy from this node",
                 parts.puller.limits.sent_bytes(),
             ),
-            ("annulus_unreachable_members", "Members that cannot be reached", node.unreachable.len() as u64),
-            ("annulus_disk_free_bytes", "Free bytes of the data's file system", node.disk_bytes_free),
-            ("annulus_disk_total_bytes", "All bytes of the data's file system", node.disk_bytes_total),
+            ("annulus_unreachable_members", "Unreachable members", node.unreachable.len() as u64),
+            ("annulus_disk_free_bytes", "Free bytes of the data file system", node.disk_bytes_free),
+            ("annulus_disk_total_bytes", "Total bytes of the data file system", node.disk_bytes_total),
         ];
         for (name, help, value) in gauges {
             let gauge = ConstGauge::new(i64::try_from(value).unwrap_or(i64::MAX));
             gauge.encode(encoder.encode_descriptor(name, help, None, MetricType::Gauge)?)?;
         }
         let counters = [
-            ("annulus_repair_comparisons", "Comparisons with other members begun", repair.comparisons),
-            ("annulus_repair_failures", "Comparisons with other members that ended early", repair.failed),
-            ("annulus_repaired_here", "Objects that comparisons brought here", repair.pulled.new_items),
+            ("annulus_repair_comparisons", "Anti-entropy comparisons started", repair.comparisons),
+            ("annulus_repair_failures", "Anti-entropy comparisons that failed", repair.failed),
+            ("annulus_repaired_here", "Objects repaired on this node by anti-entropy", repair.pulled.new_items),
             (
                 "annulus_siblings_refused",
                 "Writes refused because their keys had too many siblings",
                 replica.siblings_refused(),
             ),
             ("annulus_evicted_keys", "Keys that this node has evicted from all replicas", node.evicted),
-            ("annulus_collected", "Deleted or expired keys removed everywhere", collector.collected),
-            (
-                "annulus_collect_failures",
-                "Attempts to remove deleted or expired keys that ended early",
-                collector.failed,
-            ),
-            ("annulus_repair_bytes", "Bytes that comparisons brought here", repair.pulled.bytes),
-            (
-                "annulus_cross_slot_commits",
-                "Batches of transactions over several hash slots committed",
-                slots.commits.get(),
-            ),
+            ("annulus_collected", "Deleted or expired keys removed from all replicas", collector.collected),
+            ("annulus_collect_failures", "Failed attempts to remove deleted or expired keys", collector.failed),
+            ("annulus_repair_bytes", "Bytes received by this node through anti-entropy", repair.pulled.bytes),
+            ("annulus_cross_slot_commits", "Committed batches of cross-slot transactions", slots.commits.get()),
             (
                 "annulus_cross_slot_retries",
-                "Attempts of such batches that another hash slot blocked",
+                "Attempts of cross-slot batches that were blocked by another hash slot",
                 slots.retries.get(),
             ),
             (

@@ -89,7 +89,7 @@ pub(crate) struct NodeParts {
     pub anti_entropy: Arc<AntiEntropy>,
     /// Removes deleted and expired keys from all replicas.
     pub collector: Arc<Collector>,
-    /// Deletes keys of a cache before the disk fills.
+    /// In cache mode, evicts keys before the disk fills.
     pub evictor: Arc<Evictor>,
     /// Subscriptions of the clients of this node.
     pub broker: Arc<Broker>,

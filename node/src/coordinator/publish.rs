@@ -55,7 +55,7 @@ impl Coordinator {
         all
     }
 
-    /// The CLIENT LIST of each other node that answers in time. None for a cluster client, which asks every node itself.
+    /// Returns the CLIENT LIST of each peer that responds in time. Empty for a cluster client, which queries every node itself.
     pub(super) async fn clients_of_peers(&self, filter: &[Bytes], client: Option<IpAddr>) -> Vec<String> {
         if client.is_some_and(|client| self.parts.broker.is_cluster_client(client)) {
             return Vec::new();
@@ -77,7 +77,7 @@ impl Coordinator {
         lists
     }
 
-    /// The connections here, for another node.
+    /// Lists this node's client connections for a peer.
     pub(super) fn clients_for(&self, asked: &ListClients) -> reply::Result {
         let parts = &self.parts;
         let adds_up = asked.client.parse().is_ok_and(|client| parts.broker.is_cluster_client(client));

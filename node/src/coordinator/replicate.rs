@@ -504,7 +504,7 @@ impl State {
             .map(|index| {
                 let name = self.installed.name(index);
                 let why = self.failures.iter().find(|(member, _)| *member == index);
-                format!("{name} ({})", why.map_or("no answer", |(_, why)| why.as_str()))
+                format!("{name} ({})", why.map_or("no response", |(_, why)| why.as_str()))
             })
             .collect();
         let (got, need) = self.quorum.furthest_behind();

@@ -157,14 +157,14 @@ impl Coordinator {
         if installed.me == Some(member) {
             return self.count_own_keys(away).await.map_err(|error| error.to_string());
         }
-        let peer = self.parts.peers.by_index(member).filter(|peer| peer.is_up()).ok_or("it cannot be reached")?;
+        let peer = self.parts.peers.by_index(member).filter(|peer| peer.is_up()).ok_or("it is unreachable")?;
         let describe = Describe { away: away.iter().map(|member| member.0.into()).collect() };
         let answer = peer.request(Bytes::new(), 0, Operation::Describe(describe));
         let answer = timeout(self.parts.limits.replica_timeout, answer).await.map_err(|late| late.to_string())?;
         match answer.map_err(|error| error.to_string())? {
             reply::Result::Figures(NodeFigures { keys_without_away: Some(keys), .. }) => Ok(keys),
             reply::Result::Figures(figures) if away.is_empty() => Ok(figures.keys),
-            reply::Result::Figures(_) => Err(String::from("its release does not count for others")),
+            reply::Result::Figures(_) => Err(String::from("its version cannot count keys for unreachable nodes")),
             _ => Err(PeerError::Protocol.to_string()),
         }
     }

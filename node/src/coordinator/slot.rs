@@ -297,7 +297,7 @@ async fn pause_after(overtaken: u32) {
 
 /// Returns the error for a transaction that may have committed.
 fn uncertain(why: impl Display) -> RequestError {
-    RequestError::Uncertain(format!("{why}; the transaction may have taken place"))
+    RequestError::Uncertain(format!("{why}; the transaction may have been committed"))
 }
 
 /// Returns the error for a transaction that has not committed.

@@ -181,7 +181,7 @@ impl Single {
 
 /// Returns the error for a write whose outcome is unknown, and that cannot be retried.
 pub(super) fn outcome_unknown() -> RequestError {
-    let missing = String::from("no replica has confirmed the write; it may have taken effect");
+    let missing = String::from("no replica acknowledged the write; it may have taken effect");
     RequestError::Unavailable { got: 0, need: 1, missing }
 }
 

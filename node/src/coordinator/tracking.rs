@@ -107,7 +107,7 @@ impl Coordinator {
     pub(super) fn report_changes_to(&self, node: Uuid) -> reply::Result {
         match self.parts.replica.changes.listen(node, self.parts.replica.now_ms()) {
             true => reply::Result::Stored(Stored::default()),
-            false => failed(failure::Code::Unavailable, "reports of changed keys were not delivered"),
+            false => failed(failure::Code::Unavailable, "key invalidations were not delivered"),
         }
     }
 

@@ -90,7 +90,7 @@ impl Settings {
     pub fn ports(&self, ordinal: u32) -> anyhow::Result<Ports> {
         let at = |offset: u32| {
             let port = u32::from(self.resp_port) + offset + ordinal;
-            let port = u16::try_from(port).context("the ports of the nodes do not fit below 65536")?;
+            let port = u16::try_from(port).context("the nodes' ports would exceed 65535")?;
             anyhow::Ok(SocketAddr::from(([127, 0, 0, 1], port)))
         };
         Ok(Ports { resp: at(0)?, grpc: at(1000)?, peer: at(2000)?, http: at(3000)? })
@@ -120,7 +120,7 @@ impl Directory {
     pub fn lock(&self) -> anyhow::Result<fs::File> {
         let file = fs::File::create(self.root.join("lock"))?;
         if file.try_lock().is_err() {
-            bail!("a ring already runs in {}", self.root.display());
+            bail!("a ring is already running in {}", self.root.display());
         }
         Ok(file)
     }
@@ -190,7 +190,7 @@ impl Directory {
 
     pub fn status(&self) -> anyhow::Result<Status> {
         let path = self.root.join("status.json");
-        let text = fs::read(&path).with_context(|| format!("no ring runs in {}", self.root.display()))?;
+        let text = fs::read(&path).with_context(|| format!("no ring is running in {}", self.root.display()))?;
         Ok(serde_json::from_slice(&text)?)
     }
 

@@ -123,7 +123,7 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
 
 async fn supervise(run: Run) -> anyhow::Result<()> {
     if run.flush_allowed {
-        tracing::warn!("--flush-allowed has no effect: FLUSHALL is a right of users, see --acl-file");
+        tracing::warn!("--flush-allowed has no effect: FLUSHALL is controlled by user ACLs, see --acl-file");
     }
     if run.parallel_moves.is_some() {
         tracing::warn!("--parallel-moves has no effect: --max-bytes-per-second limits how fast data moves");
@@ -132,7 +132,7 @@ async fn supervise(run: Run) -> anyhow::Result<()> {
     if let Some(path) = &run.acl_file {
         annulus_redis::check_acl_file(path).with_context(|| format!("reading the ACL file {}", path.display()))?;
     }
-    let directory = Directory::create(dir).context("making the directory")?;
+    let directory = Directory::create(dir).context("creating the directory")?;
     let _lock = directory.lock()?;
     let n = run.replication_factor;
     let majority = n / 2 + 1;
@@ -154,7 +154,7 @@ async fn supervise(run: Run) -> anyhow::Result<()> {
     let n = kept.map_or(settings.n, |wish| wish.n);
     let nodes = run.nodes.or(kept.map(|wish| wish.nodes)).unwrap_or(usize::from(n));
     if nodes < usize::from(n) {
-        bail!("{nodes} nodes cannot hold {n} replicas of each item; run at least {n} nodes");
+        bail!("{nodes} nodes cannot hold {n} replicas of each key; run at least {n} nodes");
     }
     directory.set_wish(RequestedSize { nodes, n })?;
     if run.sample_load {

@@ -76,7 +76,7 @@ impl Node {
     /// Sends SIGTERM to the process and waits for it to exit. Kills it after `STOP_MAX`.
     pub async fn stop(mut self) -> anyhow::Result<()> {
         if let Some(pid) = self.child.id().and_then(|pid| i32::try_from(pid).ok()) {
-            kill(Pid::from_raw(pid), Signal::SIGTERM).context("ending a node")?;
+            kill(Pid::from_raw(pid), Signal::SIGTERM).context("stopping a node")?;
         }
         if tokio::time::timeout(STOP_MAX, self.child.wait()).await.is_err() {
             self.child.kill().await?;

@@ -15,7 +15,7 @@ pub async fn scale(directory: &Directory, nodes: usize, n: Option<u8>, no_wait: 
     let Some(before) = directory.status()?.wish else { bail!("the ring has not started yet") };
     let wish = RequestedSize { nodes, n: n.unwrap_or(before.n) };
     if wish.n == 0 || nodes < usize::from(wish.n) {
-        bail!("{nodes} nodes cannot hold {} replicas of each item", wish.n);
+        bail!("{nodes} nodes cannot hold {} replicas of each key", wish.n);
     }
     directory.set_wish(wish)?;
     writeln!(stdout(), "{} -> {nodes} nodes, n = {}", before.nodes, wish.n)?;
@@ -87,7 +87,7 @@ fn progress(status: &Status) -> String {
         return format!("epoch {epoch}: settled");
     }
     if *partitions_left == 0 {
-        return format!("epoch {epoch}: nodes start or stop, no partition moves");
+        return format!("epoch {epoch}: nodes are starting or stopping, no partitions are moving");
     }
     format!(
         "epoch {epoch}: {partitions_left} partitions left to move, {:.1} MB moved of at least {:.1}",
@@ -99,6 +99,6 @@ fn progress(status: &Status) -> String {
 fn print_waits(status: &Status) -> std::io::Result<()> {
     match status.waiting.as_slice() {
         [] => Ok(()),
-        waiting => writeln!(stdout(), "waits for: {}", waiting.join(", ")),
+        waiting => writeln!(stdout(), "waiting for: {}", waiting.join(", ")),
     }
 }

@@ -21,7 +21,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// Waits for the ring, loads the sample keys, prints commands to try, and then reads and writes until the process exits.
 pub async fn run(dir: PathBuf, settings: Settings) {
     if let Err(error) = fill_and_use(&dir, &settings).await {
-        eprintln!("the sample load ended: {error:#}");
+        eprintln!("the sample load stopped: {error:#}");
     }
 }
 
@@ -58,12 +58,12 @@ fn introduce(dir: &Path, settings: &Settings) -> anyhow::Result<()> {
     // The ring keeps running if standard output is closed.
     let _ = writeln!(
         std::io::stdout(),
-        "\n{ITEMS} items are written, and a client goes on reading and writing. The ring: http://{}/ui\n\n\
+        "\n{ITEMS} keys were written, and a client keeps reading and writing. Ring status: http://{}/ui\n\n\
          Try in another terminal:\n  \
          redis-cli -p {} set greeting hello\n  \
          redis-cli -p {} get greeting\n  \
          {} dev scale 5 --dir {}\n\n\
-         Ctrl+C ends the ring; its data stays in {}.",
+         Ctrl+C stops the ring; its data remains in {}.",
         first.http,
         first.resp.port(),
         last.resp.port(),

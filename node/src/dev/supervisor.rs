@@ -53,7 +53,7 @@ pub async fn run(directory: Directory, settings: Settings) -> anyhow::Result<()>
     let stop = stop_signal()?;
     tokio::pin!(stop);
     let ring = directory.ring()?.map(|json| from_json(&json).map(Box::new));
-    let ring = ring.transpose().context("reading the ring kept in the directory")?;
+    let ring = ring.transpose().context("reading the ring stored in the directory")?;
     let authority = Authority::found(&directory, &settings)?;
     let mut supervisor = Supervisor {
         processes: Processes { ring, ..Processes::default() },
@@ -161,12 +161,12 @@ impl Supervisor {
                 continue;
             };
             if node.keep_running(&self.directory, &self.settings)? {
-                eprintln!("{} had ended and was started again", node.name());
+                eprintln!("{} exited and was restarted", node.name());
                 all_ran = false;
                 self.early_ends += u32::from(self.processes.ring.is_none());
                 if self.early_ends > EARLY_ENDS_MAX {
                     let (name, log) = (node.name(), self.directory.node_log(ordinal));
-                    bail!("{name} does not start; are its ports in use? See {}", log.display());
+                    bail!("{name} failed to start; are its ports in use? See {}", log.display());
                 }
             }
         }
@@ -208,7 +208,7 @@ impl Supervisor {
             }
             Action::ReplaceVolume { pod, why, .. } => {
                 let ordinal = desired.ordinal(pod).context("a node without an ordinal")?;
-                eprintln!("{pod} is filled anew from the others: {why}");
+                eprintln!("{pod} is being rebuilt from the other nodes: {why}");
                 // The next tick restarts the node with an empty directory.
                 if let Some(node) = self.nodes.remove(&ordinal) {
                     node.stop().await?;

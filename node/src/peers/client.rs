@@ -340,15 +340,15 @@ enum SessionError {
     Connect(std::io::Error),
     #[error(transparent)]
     Frame(#[from] FrameError),
-    #[error("another incarnation answered: {0}")]
+    #[error("a different incarnation responded: {0}")]
     OtherIncarnation(Uuid),
     #[error("the handshake is missing")]
     NoHello,
-    #[error("no sign of life")]
+    #[error("the peer stopped responding")]
     Silent,
     #[error("the stream ended")]
     Ended,
-    #[error("it is stopping, and has answered everything")]
+    #[error("the peer is stopping, and has responded to all requests")]
     Left,
 }
 

@@ -108,7 +108,8 @@ impl PeerService {
 
     /// Validates the handshake. Returns the sender's incarnation, and whether this node is the intended recipient.
     fn check(&self, first: &Frame) -> Result<(Uuid, bool), Status> {
-        let hello = first.hello.as_ref().ok_or_else(|| Status::invalid_argument("the first frame is no hello"))?;
+        let hello =
+            first.hello.as_ref().ok_or_else(|| Status::invalid_argument("the first frame is not a handshake"))?;
         let ring = &self.peers.ring;
         let (ours, theirs) = (ring.cluster(), uuid_from("cluster", &hello.cluster)?);
         if theirs == ours {

@@ -186,7 +186,7 @@ impl<W: AsyncWrite + Unpin> FrameWriter<W> {
             return self.add_replies(rest);
         }
         let Some(reply) = frame.replies.first_mut() else { return added };
-        let message = format!("the answer has {bytes} bytes; the limit is {FRAME_BYTES_MAX}");
+        let message = format!("the response has {bytes} bytes; the limit is {FRAME_BYTES_MAX}");
         let failure = Failure { code: failure::Code::Unknown as i32, message, ..Failure::default() };
         reply.result = Some(reply::Result::Failure(failure));
         self.add(&frame)

@@ -72,7 +72,7 @@ pub enum CallError {
     #[error("{0}")]
     Status(#[from] Status),
     /// The call timed out.
-    #[error("no answer within {0:?}")]
+    #[error("no response within {0:?}")]
     TimedOut(Duration),
 }
 
@@ -221,7 +221,7 @@ impl Peers {
         let stored = self.replica.begin_flush(until).await;
         tokio::spawn(async move {
             if let Err(error) = stored.await {
-                tracing::warn!(%error, "cannot store until when databases were flushed");
+                tracing::warn!(%error, "cannot store the flush timestamps of databases");
             }
         });
     }

@@ -125,24 +125,22 @@ pub struct Replica {
 #[derive(Debug, thiserror::Error)]
 pub enum ReplicaError {
     /// The sender's ring is stale: the key's preference lists have changed in this node's ring. Nothing was done.
-    #[error("the lists of the key's partition changed in a newer ring")]
+    #[error("the replicas of the key's partition changed in a newer ring")]
     RingChanged,
     /// The sender's ring is newer than this node's. Nothing was done.
     #[error("the sender's ring is newer than this node's")]
     Behind,
     /// The write would exceed the key's sibling limit. Nothing was stored.
-    #[error("the key has {siblings} concurrent values, the most allowed")]
+    #[error("the key has {siblings} concurrent values, which is the limit")]
     TooManySiblings {
         /// The current number of siblings.
         siblings: usize,
     },
     /// A transaction that writes the key is in flight, and this node does not know its outcome.
-    #[error(
-        "a transaction that writes the key is not decided; it will be when a majority of the holders can be reached"
-    )]
+    #[error("a transaction that writes the key is undecided until a majority of the replicas is reachable")]
     Undecided,
     /// The write's timestamp was rejected. A timestamp just after the enclosed one would be accepted. Nothing was stored.
-    #[error("the write is overdue")]
+    #[error("the write's timestamp is too old")]
     Overdue(Hlc),
     /// A transaction has written the key, so this write must be executed as a transaction too. Nothing was stored.
     #[error("the key is written by transactions")]
@@ -398,7 +396,7 @@ impl Replica {
             // Objects that have not been written recently may have oversized version vectors too.
             Ok(true) => self.counters.look_everywhere(),
             Ok(false) => {}
-            Err(error) => tracing::warn!(%error, "cannot reserve actor identifiers that grow"),
+            Err(error) => tracing::warn!(%error, "cannot reserve monotonic actor identifiers"),
         }
         self.records.objects.overlay.pass_through();
         self.objects.overlay.pass_through();

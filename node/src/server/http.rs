@@ -95,7 +95,7 @@ async fn readyz(State(store): State<Arc<dyn Figures>>) -> Response {
     let reason = match store.ring() {
         None => String::from("not ready: no ring has been received yet\n"),
         Some(view) if view.ring().member_by_incarnation(overview.incarnation).is_none() => {
-            format!("not ready: the ring of epoch {} does not name this node\n", view.epoch())
+            format!("not ready: the ring of epoch {} does not include this node\n", view.epoch())
         }
         Some(view) => format!("not ready: starting up or shutting down, at epoch {}\n", view.epoch()),
     };

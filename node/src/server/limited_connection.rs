@@ -56,7 +56,7 @@ impl<T: ClientState> LimitedConnection<T> {
         let Some(end) = &mut self.end else { return Ok(()) };
         match end.as_mut().poll(cx) {
             Poll::Pending => Ok(()),
-            Poll::Ready(_) => Err(io::Error::new(io::ErrorKind::TimedOut, "the client did not log in")),
+            Poll::Ready(_) => Err(io::Error::new(io::ErrorKind::TimedOut, "the client did not authenticate")),
         }
     }
 }

@@ -43,7 +43,7 @@ pub enum DirectoryError {
     #[error("{0} is in use by another process; every node needs a data directory of its own")]
     InUse(PathBuf),
     /// The directory has an unsupported format.
-    #[error("{path} says \"{found}\"; this version reads \"{FORMAT}\" and \"{FORMAT_SHARDED}\"")]
+    #[error("{path} contains \"{found}\"; this version supports \"{FORMAT}\" and \"{FORMAT_SHARDED}\"")]
     Format {
         /// The path of the `format` file.
         path: PathBuf,
@@ -52,7 +52,7 @@ pub enum DirectoryError {
     },
     /// A required file is missing or corrupt, so the data must not be used.
     #[error(
-        "{path} is missing or damaged, though there is data beside it; restore it, or start with an empty volume"
+        "{path} is missing or corrupt, but the directory contains data; restore the file, or start with an empty volume"
     )]
     Damaged {
         /// The path of the file.

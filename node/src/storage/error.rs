@@ -9,9 +9,7 @@ use annulus_engine::{EngineError, KEY_BYTES_MAX};
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StorageError {
     /// The free disk space is below the reserve. Nothing was written, and reads are unaffected.
-    #[error(
-        "disk full: {bytes_free} bytes free, {bytes_reserved} kept in reserve; writes resume when there is room"
-    )]
+    #[error("disk full: {bytes_free} bytes free, {bytes_reserved} reserved; writes resume when space is freed")]
     DiskFull {
         /// The space available for new writes.
         bytes_free: u64,
@@ -19,7 +17,7 @@ pub enum StorageError {
         bytes_reserved: u64,
     },
     /// A key is empty or too long. Nothing was written.
-    #[error("a key has {bytes} bytes; storage takes 1 to {KEY_BYTES_MAX}")]
+    #[error("a key has {bytes} bytes; storage accepts 1 to {KEY_BYTES_MAX}")]
     KeyLength {
         /// The length of the key.
         bytes: usize,
@@ -28,7 +26,7 @@ pub enum StorageError {
     #[error("the commit failed: {0}")]
     Failed(String),
     /// The engine rejects writes until the process restarts. The write may have been stored.
-    #[error("storage is broken: {0}")]
+    #[error("storage has failed: {0}")]
     Broken(String),
     /// The committer has stopped. Nothing was written.
     #[error("storage is closed")]

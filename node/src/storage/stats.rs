@@ -52,13 +52,13 @@ impl StorageStats {
 
 impl Collector for StorageStats {
     fn encode(&self, mut encoder: DescriptorEncoder) -> Result<(), fmt::Error> {
-        let duration = "Time to make a batch durable, its flush of the disk included";
+        let duration = "Time to commit a batch, including the disk sync";
         let metrics: [(&str, &str, &dyn EncodeMetric); 7] = [
-            ("annulus_commits", "Batches made durable", &self.commits),
-            ("annulus_committed_changes", "Changes made durable", &self.changes),
-            ("annulus_committed_bytes", "Bytes of keys and values made durable", &self.bytes),
+            ("annulus_commits", "Batches committed to disk", &self.commits),
+            ("annulus_committed_changes", "Changes committed to disk", &self.changes),
+            ("annulus_committed_bytes", "Bytes of keys and values committed to disk", &self.bytes),
             ("annulus_commits_refused", "Writes and batches refused because the disk is full", &self.refused),
-            ("annulus_commits_failed", "Batches that failed, but for full disks", &self.failed),
+            ("annulus_commits_failed", "Batches that failed for reasons other than a full disk", &self.failed),
             ("annulus_commit_duration_seconds", duration, &self.commit_seconds),
             ("annulus_commit_changes", "Changes in a batch", &self.batch_changes),
         ];

@@ -61,8 +61,8 @@ pub async fn export(
     mut requests: impl Stream<Item = Result<ExportRequest, Status>> + Send + Unpin + 'static,
 ) -> Result<ReceiverStream<Result<PageReply, Status>>, Status> {
     let next = timeout(IDLE_MAX, requests.next()).await.ok().flatten();
-    let first = next.unwrap_or_else(|| Err(Status::invalid_argument("nothing was asked for")))?;
-    let slots = first.slots.clone().ok_or_else(|| Status::invalid_argument("no hash slots were named"))?;
+    let first = next.unwrap_or_else(|| Err(Status::invalid_argument("the request is empty")))?;
+    let slots = first.slots.clone().ok_or_else(|| Status::invalid_argument("no hash slots were specified"))?;
     let until = Instant::now() + EXPORT_MAX;
     let mut export = Export::begin(puller, snapshots, &slots).await?;
     let ((pages, replies), reader) = (mpsc::channel(1), puller.replica.reader().clone());
@@ -81,8 +81,7 @@ pub async fn export(
                 Ok(Some(Ok(request))) => request,
                 Ok(_) => return,
                 Err(_) => {
-                    let _ =
-                        pages.try_send(Err(Status::deadline_exceeded("the export was given up after some time")));
+                    let _ = pages.try_send(Err(Status::deadline_exceeded("the export was idle and timed out")));
                     return;
                 }
             };
@@ -97,7 +96,7 @@ impl Export {
         let Puller { ring, replica, limits, .. } = puller;
         let permit = limits.exports.clone().try_acquire_owned();
         let permit =
-            permit.map_err(|_| Status::resource_exhausted("this node takes part in many backups already"))?;
+            permit.map_err(|_| Status::resource_exhausted("this node is already serving too many backups"))?;
         let installed = addressed(ring, &slots.cluster, &slots.incarnation, slots.placement_epoch).await?;
         let slot = |slot: u32| u16::try_from(slot).ok().filter(|slot| *slot < dynamo::token::SLOTS);
         let (Some(first), Some(last)) = (slot(slots.first), slot(slots.last)) else {
@@ -178,7 +177,7 @@ fn check(installed: &Installed, first: u16, last: u16, placement_epoch: u64) -> 
     let is_holder =
         placement.is_some_and(|placement| installed.me.is_some_and(|me| placement.preference.contains(&me)));
     if first > last || partition(first) != partition(last) || !is_holder {
-        return Err(Status::failed_precondition("the lists of the partition are others here"));
+        return Err(Status::failed_precondition("the partition has different replicas in this node's ring"));
     }
     Ok(())
 }
@@ -247,6 +246,6 @@ impl Exporting {
     async fn receive(&mut self) -> Result<PageReply, PageError> {
         let page = timeout(PAGE_TIMEOUT, self.pages.message()).await;
         let page = page.map_err(|_| CallError::TimedOut(PAGE_TIMEOUT))?.map_err(CallError::from)?;
-        Ok(page.ok_or_else(|| CallError::from(Status::unavailable("the export has ended early")))?)
+        Ok(page.ok_or_else(|| CallError::from(Status::unavailable("the export ended early")))?)
     }
 }

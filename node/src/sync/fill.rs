@@ -119,7 +119,7 @@ impl Filling {
         let silent = state.progress.map(|progress| progress.elapsed()).filter(|silent| *silent > STALLED)?;
         let installed = self.puller.ring.load()?;
         let name = &installed.view.member(*holder)?.name;
-        Some(format!("partition {partition}: nothing has come from {name} for {} s", silent.as_secs()))
+        Some(format!("partition {partition}: no data received from {name} for {} s", silent.as_secs()))
     }
 
     /// Watches the ring and copies the partitions that it assigns to this node, until the node stops.
@@ -233,7 +233,7 @@ impl Filling {
             tracing::error!(
                 first,
                 partitions,
-                "all replicas lost their data; the partitions start with what others have copied before"
+                "all replicas lost their data; the partitions start with the data that other nodes copied earlier"
             );
         }
         let pull = |holder| async move {
@@ -257,13 +257,13 @@ impl Filling {
     }
 
     async fn ask_to_conclude(&self, moves: &[Move], holder: MemberIndex) -> Result<(), String> {
-        let peer = self.puller.peers.by_index(holder).ok_or("a holder is no peer")?;
+        let peer = self.puller.peers.by_index(holder).ok_or("a replica is not a peer of this node")?;
         for &(partition, placement_epoch) in moves {
             let asked = peer.request(Bytes::new(), placement_epoch, Operation::Conclude(partition));
             match tokio::time::timeout(CONCLUDE_TIMEOUT, asked).await {
                 Ok(Ok(reply::Result::Stored(_))) => {}
                 Ok(Ok(reply::Result::Failure(failure))) => return Err(failure.message),
-                Ok(Ok(_)) => return Err(String::from("the lists of a partition have changed")),
+                Ok(Ok(_)) => return Err(String::from("the replicas of a partition have changed")),
                 Ok(Err(error)) => return Err(error.to_string()),
                 Err(elapsed) => return Err(elapsed.to_string()),
             }
@@ -300,7 +300,7 @@ async fn ask_enough<F: Future<Output = Result<(), String>>>(
     need: usize,
     ask: impl Fn(MemberIndex) -> F,
 ) -> Result<(), String> {
-    let (mut met, mut why) = (0, String::from("none was asked"));
+    let (mut met, mut why) = (0, String::from("no replica was queried"));
     for &holder in holders {
         if met == need {
             break;
@@ -310,7 +310,11 @@ async fn ask_enough<F: Future<Output = Result<(), String>>>(
             Err(error) => why = error,
         }
     }
-    if met < need { Err(format!("only {met} of {need} holders could be asked; last: {why}")) } else { Ok(()) }
+    if met < need {
+        Err(format!("only {met} of {need} replicas could be queried; last error: {why}"))
+    } else {
+        Ok(())
+    }
 }
 
 fn put_moved(moved: Moved) -> Change {

@@ -43,7 +43,7 @@ pub async fn compare(puller: &Puller, request: CompareRequest) -> Result<Compare
     for asked in &request.spans {
         let span = Span::asked(&installed, asked)?;
         if !asked.sums.len().is_power_of_two() || asked.sums.len() > span.leaves.len() {
-            return Err(Status::invalid_argument("the sums do not fit the leaves"));
+            return Err(Status::invalid_argument("the number of checksums does not match the leaves"));
         }
         for (part, theirs) in span.parts(asked.sums.len()).zip(&asked.sums) {
             let ours = part.sum(replica);
@@ -145,11 +145,11 @@ pub async fn take(puller: &Puller, request: TakeRequest) -> Result<TakeReply, St
     let TakeRequest { cluster, incarnation, sender, partition, placement_epoch } = request;
     let installed = addressed(&puller.ring, &cluster, &incarnation, placement_epoch).await?;
     if installed.view.placement(partition).is_none_or(|placement| placement.epoch != placement_epoch) {
-        return Err(Status::failed_precondition("the lists of the partition have changed"));
+        return Err(Status::failed_precondition("the replicas of the partition have changed"));
     }
     let sender = uuid_from("sender", &sender)?;
     let sender = installed.view.ring().member_by_incarnation(sender).map(|member| member.index);
-    let sender = sender.ok_or_else(|| Status::failed_precondition("the sender is no member"))?;
+    let sender = sender.ok_or_else(|| Status::failed_precondition("the sender is not a member"))?;
     let span = Span::of_partition(&installed.view, partition);
     let pulled = puller.pull(&installed.view, vec![span], sender, Purpose::Rebalancing, |_| {}).await;
     pulled.map(|()| TakeReply {}).map_err(|error| match error.is_disk_full() {
@@ -169,7 +169,7 @@ pub(crate) async fn addressed(
         return Err(Status::failed_precondition("this node belongs to another cluster"));
     }
     if uuid_from("incarnation", incarnation)? != ring.incarnation() {
-        return Err(Status::failed_precondition("this node is another incarnation than the one asked"));
+        return Err(Status::failed_precondition("the request is for a different incarnation of this node"));
     }
     let installed = if ring.reached(epoch).await { ring.load() } else { None };
     installed.ok_or_else(|| Status::unavailable(format!("this node has not installed ring epoch {epoch} yet")))

@@ -27,7 +27,7 @@ pub enum PageError {
     #[error(transparent)]
     Call(#[from] CallError),
     /// The page does not match its checksum.
-    #[error("a page was damaged on its way")]
+    #[error("a page was corrupted in transit")]
     Checksum,
 }
 

@@ -63,7 +63,7 @@ pub enum PullError {
     #[error(transparent)]
     Call(#[from] CallError),
     /// The reply does not match the request, or was corrupted in transit.
-    #[error("malformed answer")]
+    #[error("malformed response")]
     Malformed,
     /// This node's engine cannot be read.
     #[error(transparent)]
@@ -75,7 +75,7 @@ pub enum PullError {
     #[error(transparent)]
     Storage(#[from] StorageError),
     /// A commit failed during the pull, and may have rolled back data that had compared as equal.
-    #[error("a commit failed meanwhile")]
+    #[error("a concurrent commit failed")]
     CommitFailed,
 }
 

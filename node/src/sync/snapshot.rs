@@ -100,7 +100,7 @@ impl Snapshots {
                 pauses.end(id);
                 self.retained.lock().remove(&id);
             }
-            Step::Unspecified => return Err(Status::invalid_argument("unknown step of a snapshot")),
+            Step::Unspecified => return Err(Status::invalid_argument("unknown snapshot step")),
         }
         Ok(SnapshotReply {})
     }
@@ -172,5 +172,5 @@ async fn expire(snapshots: Weak<Snapshots>, id: u64) {
 }
 
 fn pause_is_over() -> Status {
-    Status::aborted("the pause for the snapshot is over")
+    Status::aborted("the write pause for the snapshot has expired")
 }

@@ -70,7 +70,7 @@ pub(super) fn check_lists(
     if (first..=last).all(|partition| installed.view.placement_epoch_of(partition) == placement_epoch) {
         return Ok(());
     }
-    Err(Status::failed_precondition("the lists of a partition have changed"))
+    Err(Status::failed_precondition("the replicas of a partition have changed"))
 }
 
 /// Returns one checksum over the local data of some partitions and the epochs of their preference lists.

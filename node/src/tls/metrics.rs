@@ -27,10 +27,10 @@ impl Collector for Tls {
         let expiring = [self.credentials().identity.check(in_a_week).is_err(), clients];
         let stale = self.renewals.each_ref().map(|renewal| renewal.error.lock().is_some());
         let gauges = [
-            ("annulus_certificate_expiring", "1 while the certificate in use runs out within a week", expiring),
+            ("annulus_certificate_expiring", "1 if the certificate in use expires within a week", expiring),
             (
                 "annulus_certificate_stale",
-                "1 while a new certificate cannot be used and the one before is kept",
+                "1 if a new certificate is unusable and the previous one is still in use",
                 stale,
             ),
         ];

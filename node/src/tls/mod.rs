@@ -80,7 +80,7 @@ impl Renewal {
         }
         let mut before = before.lock();
         if let Some(error) = error.as_ref().filter(|_| before.is_none()) {
-            tracing::warn!(shown_to, error, "the new certificate cannot be used; keeping the one before");
+            tracing::warn!(shown_to, error, "the new certificate cannot be used; keeping the previous one");
         }
         *before = error;
     }
@@ -196,7 +196,7 @@ impl Tls {
         let refusal = match handshake {
             Ok(Ok(stream)) => match credentials.identity.role_of(stream.get_ref().1.peer_certificates()) {
                 Some(role) => return Some(Ok(BoxedIo::authenticated(stream, ends, role))),
-                None => String::from("its certificate names no role"),
+                None => String::from("its certificate specifies no role"),
             },
             Ok(Err(error)) => error.to_string(),
             Err(_) => format!("no handshake within {HANDSHAKE_TIMEOUT:?}"),

@@ -26,24 +26,24 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-/// One key in this many of a sample is evicted. More would be less exact, and fewer would need more reading.
+/// The inverse of the fraction of a sample that is evicted. A larger fraction is less accurate, and a smaller one needs more reads.
 const EVICTED_DIVISOR: usize = 8;
-/// A sample is complete with the larger number of keys, or with the smaller one once this many bytes have been read.
+/// A sample is complete at the upper bound, or at the lower bound once `SAMPLE_BYTES` have been read.
 const SAMPLE_KEYS: std::ops::Range<usize> = 64..1024;
 const SAMPLE_BYTES: u64 = 16 << 20;
-/// The sizes of at most this many large collections are tracked for a sample, and while their pages are being deleted.
+/// Maximum number of large collections whose sizes are tracked, per sample and while their pages are being deleted.
 const COLLECTIONS_MAX: usize = 16_384;
 /// After this time, the pages of an evicted collection count as live data again, even if they are still there.
 const SWEEP_TIMEOUT: Duration = Duration::from_secs(60);
 const PAGE_ITEMS: usize = 256;
 const PAGE_BYTES: usize = 2 << 20;
-/// Maximum bytes that concurrent evictions read, and the least that one of them counts as.
+/// Maximum bytes read by concurrent evictions, and the minimum charged to each.
 const IN_FLIGHT_BYTES_MAX: usize = HELD_BYTES_MAX / 2;
 const TRANSACTION_BYTES_MIN: usize = IN_FLIGHT_BYTES_MAX / 128;
 /// Intervals between checks of the disk, with and without an eviction policy.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
-/// Writes are delayed when less than this part of the space above the threshold is left.
+/// Writes are delayed when less than 1/`DELAY_DIVISOR` of the space above the threshold is free.
 const DELAY_DIVISOR: u64 = 3;
 
 /// Evicts keys for one node.
@@ -161,7 +161,7 @@ impl Evictor {
                         .inspect_err(|error| tracing::warn!(%error, "cannot scan for keys to evict"))
                         .unwrap_or_default();
                     self.is_exhausted.store(sample.candidates.is_empty(), Relaxed);
-                    // Without candidates, all data was read in vain.
+                    // Back off after a full scan that found no candidates.
                     let rest = if sample.candidates.is_empty() {
                         IDLE_INTERVAL.max(started.elapsed() * 10)
                     } else {
@@ -177,7 +177,7 @@ impl Evictor {
         }
     }
 
-    /// Reads on from the cursor until the sample is complete, or all data has been read once.
+    /// Scans from the cursor until the sample is complete, or all data has been read once.
     async fn sample(&self, order: EvictionOrder, cursor: &mut Bytes) -> Result<Sample, EngineError> {
         let (start, now_ms) = (cursor.clone(), self.replica.now_ms());
         let (mut sample, mut read_bytes, mut has_wrapped, mut last_slot) = (Sample::default(), 0, false, None);
@@ -228,7 +228,7 @@ impl Evictor {
         };
         candidates.sort_unstable_by_key(|candidate| candidate.rank);
         candidates.truncate(candidates.len().div_ceil(EVICTED_DIVISOR));
-        // Small keys go as a whole batch, since reading the sample has cost more than they do.
+        // Evict a minimum number of bytes, because reading the sample costs more than evicting small keys.
         let mut left_bytes = excess_bytes.max(SAMPLE_BYTES / EVICTED_DIVISOR as u64);
         candidates.retain(|candidate| {
             let is_needed = left_bytes > 0;
@@ -250,7 +250,7 @@ impl Evictor {
         !evicted.is_empty()
     }
 
-    /// Evicts keys of one slot, and returns those that were. If one has changed, each is tried alone.
+    /// Evicts keys of one slot, and returns the evicted ones. If any has changed, retries them individually.
     async fn evict_batch<'a>(
         &self,
         store: &dyn KeyValue,
@@ -297,7 +297,7 @@ impl Evictor {
     }
 }
 
-/// The policy in force. A standby evicts nothing: it has to stay equal to the backups that it follows.
+/// Returns the active policy. A standby evicts nothing, because it must match the backups that it follows.
 fn policy(store: &dyn KeyValue) -> Option<Eviction> {
     let policy = store.policy();
     policy.eviction.filter(|_| !policy.read_only)
@@ -329,9 +329,9 @@ impl Sample {
 #[derive(Clone, Copy, Debug)]
 struct CacheSpace {
     live_bytes: u64,
-    /// What the tables could take before writes are refused.
+    /// Maximum size of the tables before writes are refused.
     usable_bytes: u64,
-    /// What is left of that. Garbage counts as used until it has been compacted.
+    /// The free part of `usable_bytes`. Garbage counts as used until it has been compacted.
     writable_bytes: u64,
     threshold_percent: u64,
 }
@@ -346,7 +346,7 @@ impl CacheSpace {
     }
 
     fn is_nearly_full(self) -> bool {
-        // With a low threshold, compaction would not hurry yet when writes are delayed.
+        // Cap the margin: with a low threshold, writes would be delayed before compaction becomes urgent.
         let spare_percent = (100 - self.threshold_percent).min(100 - u64::from(Eviction::THRESHOLD_PERCENT));
         let left_bytes = self.writable_bytes.min(self.usable_bytes.saturating_sub(self.live_bytes));
         left_bytes < self.usable_bytes / 100 * spare_percent / DELAY_DIVISOR

@@ -34,7 +34,7 @@ pub(super) async fn collect(leader: &Leader, request: &CollectRequest) -> Result
     let Leader { ring, replica, peers, .. } = leader;
     let installed = addressed(ring, &request.cluster, &request.incarnation, request.epoch).await?;
     if installed.view.epoch() != request.epoch {
-        return Err(Status::failed_precondition(format!("this node does not serve by epoch {}", request.epoch)));
+        return Err(Status::failed_precondition(format!("this node's ring is not at epoch {}", request.epoch)));
     }
     if request.objects.len() > OBJECTS_MAX {
         return Err(Status::invalid_argument("too many objects"));

@@ -46,7 +46,7 @@ const PAUSE_LONGEST: u32 = 5;
 /// remove later.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CollectError {
-    #[error("{0} cannot be reached")]
+    #[error("{0} is unreachable")]
     Away(String),
     #[error(transparent)]
     Call(#[from] CallError),
@@ -157,8 +157,8 @@ impl Leader {
         }
         let (refused, answer) = oneshot::channel();
         let taken = self.waiting.try_send(HandedOver { objects, refused });
-        taken.map_err(|_| Status::resource_exhausted("too many members wait for a collection"))?;
-        answer.await.unwrap_or_else(|_| Err(Status::unavailable("the node is about to end")))
+        taken.map_err(|_| Status::resource_exhausted("too many members are waiting for tombstone collection"))?;
+        answer.await.unwrap_or_else(|_| Err(Status::unavailable("the node is stopping")))
     }
 
     /// Collects handed-over objects, forever. After the first batch arrives, it pauses so that batches from other owners can join

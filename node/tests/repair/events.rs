@@ -101,7 +101,7 @@ async fn client_list_covers_all_nodes_except_for_cluster_clients() {
         workers.map(|line| line.split([' ', '=']).nth(1).unwrap().to_owned()).collect::<Vec<_>>()
     };
     until("all workers are listed", PATIENCE, async || ids(&mut clients[0]).await.len() == NODES).await;
-    // Their own IDs are all the same.
+    // The clients have the same ID on their own nodes.
     let other = ids(&mut clients[0]).await.pop().unwrap();
     let mut kill = redis::cmd("CLIENT");
     let killed =

@@ -1,4 +1,4 @@
-//! Cache mode: which keys nodes evict, and what clients learn about it.
+//! Cache mode: which keys nodes evict, and how clients are notified.
 
 use super::cluster::{Cluster, until};
 use super::virtual_time::ask;
@@ -73,7 +73,7 @@ async fn the_least_recently_modified_keys_are_evicted_and_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn volatile_ttl_evicts_what_expires_soonest_and_no_key_without_an_expiry() {
+async fn volatile_ttl_evicts_the_soonest_expiring_keys_and_no_persistent_keys() {
     let (mut cluster, mut client) = cache(EvictionOrder::VolatileTtl).await;
     write(&mut client, 0..KEPT / 4, |_| String::new()).await;
     // The oldest keys live longest.
@@ -88,7 +88,7 @@ async fn volatile_ttl_evicts_what_expires_soonest_and_no_key_without_an_expiry()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_large_collection_is_evicted_whole_and_spares_newer_keys() {
+async fn a_large_collection_is_evicted_entirely_and_newer_keys_remain() {
     let (mut cluster, mut client) = cache(EvictionOrder::AllkeysLrm).await;
     let elements = vec!["v".repeat(VALUE_BYTES / 10); 7 * KEPT];
     redis::cmd("RPUSH").arg("list").arg(&elements).exec_async(&mut client).await.unwrap();

@@ -142,7 +142,7 @@ fn connections_outlive_a_rolling_restart_without_duplicate_requests() -> anyhow:
                     ensure!(expected.contains(&counted), "client {client} gets {counted}, not {expected:?}");
                     (last, unknown) = (counted, 0);
                 }
-                Err(error) if error.to_string().contains("may have carried out") => {
+                Err(error) if error.to_string().contains("may have executed") => {
                     (unknown, unknown_in_all) = (unknown + 1, unknown_in_all + 1);
                 }
                 Err(error) => return Err(error).with_context(|| format!("client {client} after {last}")),

@@ -105,7 +105,7 @@ impl Coordinator {
             let is_decided = proposed.is_part_of(&objects) && !fault_injection::is("rerun-unchecked");
             if let Some(proposed) = batch.proposed.take().filter(|_| is_decided) {
                 if proposed.needs_more_than_quorum {
-                    return Err(uncertain("too few replicas have answered").into());
+                    return Err(uncertain("too few replicas responded").into());
                 }
                 leader.keep_ballot();
                 return Ok(proposed.replies);
@@ -274,7 +274,7 @@ impl Coordinator {
             let mut more = match ran {
                 Ran::Done { reply, writes } => return Ok(run.write(writes).map(|()| reply).map_err(Into::into)),
                 Ran::NeedsKeys(_) if Instant::now() >= until.max(locks.deadline()) => {
-                    let why = String::from("the script needs ever more keys");
+                    let why = String::from("the script keeps accessing additional keys");
                     return Ok(Err(RequestError::Invalid(why).into()));
                 }
                 Ran::NeedsKeys(_) if run.copies.has_read_too_much() => return Ok(Err(held_too_much().into())),
@@ -285,7 +285,7 @@ impl Coordinator {
                 return Err(BallotError::Differs);
             }
             if more.iter().any(|key| run.copies.objects.lock().contains_key(key)) {
-                let why = String::from("parts of a collection are missing at too many nodes");
+                let why = String::from("parts of a collection are missing on too many nodes");
                 return Ok(Err(RequestError::Storage(why).into()));
             }
             // Only the first key is certainly needed. The others are speculative, so skip those in slots that have failed.

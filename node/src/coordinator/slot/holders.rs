@@ -85,7 +85,7 @@ impl Coordinator {
             let (mut disk_full, mut is_open, mut is_accepted) = (None, false, false);
             let step = loop {
                 let Ok(Some((member, answer))) = timeout_at(until, answers.next()).await else {
-                    missing.push(String::from("no answer in time"));
+                    missing.push(String::from("timed out waiting for a response"));
                     is_open = true;
                     break proposer.give_up();
                 };
@@ -93,7 +93,7 @@ impl Coordinator {
                     let why = match refusal {
                         reply::Result::StaleEpoch(stale) => {
                             newer = newer.max(Some(stale.epoch));
-                            String::from("the lists of the slot have changed")
+                            String::from("the replicas of the hash slot have changed")
                         }
                         reply::Result::Failure(Failure { code, message, .. }) => {
                             match failure::Code::try_from(code) {

@@ -167,7 +167,7 @@ impl Coordinator {
         };
         self.change_queue(home, |queue| {
             if queue.waiting.len() >= WAITING_MAX {
-                return Err(RequestError::Overloaded("too many transactions wait for the hash slot"));
+                return Err(RequestError::Overloaded("too many transactions are waiting for the hash slot"));
             }
             if let Some(standing) = request.transaction.standing {
                 replica.lines.come(&request.keys, standing);
@@ -264,7 +264,7 @@ impl Coordinator {
                 return Err(error);
             }
             BallotError::DiskFull { why, .. } => return Err(RequestError::DiskFull(why).into()),
-            _ if is_late => return Err(unavailable("time ran out").into()),
+            _ if is_late => return Err(unavailable("the deadline has passed").into()),
             BallotError::Failed(AttemptError::Retry) | BallotError::InDoubt(_) | BallotError::Blocked(_) => {}
             BallotError::Failed(AttemptError::RingChanged(epoch)) => _ = self.parts.ring.reached(epoch).await,
             BallotError::Failed(_) => sleep(RETRY_PAUSE * 10).await,

@@ -33,7 +33,7 @@ impl Interceptor for Authentication {
         let login = basic::log_in(&self.acl, &self.metrics.audit, "grpc", from, authorization);
         let login = login.ok_or_else(|| {
             Status::unauthenticated(
-                "no user of this name and password, or too many wrong ones from this address; send the metadata \
+                "invalid username or password, or too many failed attempts from this address; send the metadata \
                  'authorization: Basic base64(user:password)'",
             )
         })?;

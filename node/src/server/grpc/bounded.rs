@@ -23,7 +23,7 @@ use tonic::body::Body;
 use tonic::server::NamedService;
 use tower::Service;
 
-const FULL: &str = "clients hold all memory there is for them; nothing was written, try again later";
+const FULL: &str = "the memory limit for clients is reached; nothing was written, try again later";
 /// Methods whose replies are small.
 const WRITES: [&str; 2] = ["Put", "Delete"];
 /// Number of copies of a value that may be in memory during a read: the local replica's and another replica's.

@@ -19,7 +19,7 @@ pub(super) fn consistency(quorum: Option<Quorum>) -> Result<Consistency, Status>
 pub(super) fn put_write(request: &PutRequest, now_ms: u64) -> Result<Write, Status> {
     let causality = match (request.overwrite, request.context.is_empty()) {
         (true, false) => {
-            return Err(Status::invalid_argument("overwrite and context exclude each other: give one of them"));
+            return Err(Status::invalid_argument("overwrite and context are mutually exclusive: set only one"));
         }
         (true, true) => Causality::Overwrite,
         (false, _) => Causality::Context(context(&request.context)?),
@@ -44,7 +44,7 @@ pub(super) fn delete_write(request: &DeleteRequest) -> Result<Write, Status> {
 pub(super) fn get_response(object: &Object, now_ms: u64) -> Result<GetResponse, Status> {
     if object.visible(now_ms).is_some_and(|visible| visible.kind != Kind::String) {
         return Err(Status::failed_precondition(
-            "the key holds a collection, such as a set or a hash, which the Redis interface reads and writes",
+            "the key holds a collection, such as a set or a hash; use the Redis interface to access it",
         ));
     }
     Ok(GetResponse { siblings: siblings(object, now_ms, true), context: object.context().encode() })

@@ -133,8 +133,8 @@ impl Service {
             bytes += result_bytes;
             if bytes > bytes_max {
                 let message = format!(
-                    "the results of this batch take more than {bytes_max} bytes; writes among its first {} operations took \
-                     place, later ones may have. Ask for fewer at once",
+                    "the results of this batch exceed {bytes_max} bytes; writes among its first {} operations were \
+                     applied, later ones may have been. Send smaller batches",
                     results.len() + 1
                 );
                 return Err(Status::resource_exhausted(message));
@@ -204,7 +204,7 @@ impl key_value_server::KeyValue for Service {
     async fn batch(&self, request: Request<BatchRequest>) -> Result<Response<BatchResponse>, Status> {
         let caller = Caller::of(&request)?;
         let held = request.extensions().get::<Arc<Held>>().cloned();
-        let held = held.ok_or_else(|| Status::internal("the request is not accounted for"))?;
+        let held = held.ok_or_else(|| Status::internal("the request has no memory reservation"))?;
         self.counted(3, self.batch(&caller, &held, request.into_inner())).await
     }
 

@@ -65,7 +65,7 @@ struct Shared {
 }
 
 /// Reserved queue capacity for one submission. Obtain it before taking any lock. Dropping it releases the capacity.
-#[must_use = "room that is not used is given back at once"]
+#[must_use = "an unused reservation is released immediately"]
 pub struct Reservation(Held);
 
 impl Reservation {
