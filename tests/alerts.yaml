@@ -61,7 +61,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, namespace: shop, name: demo}
             exp_annotations:
-              summary: "shop/demo is not looked after: every round of the operator fails, and the status may be out of date"
+              summary: "shop/demo is not being managed: every reconcile fails, and the status may be out of date"
               runbook_url: "runbook#annulusroundsfail"
       - eval_time: 10m
         alertname: AnnulusUnavailable
@@ -71,7 +71,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, namespace: shop, name: demo}
             exp_annotations:
-              summary: "shop/demo cannot read or write some keys: too few of their replicas answer. Delete no volume claim. `kubectl annulus explain demo -n shop` names the nodes to bring back"
+              summary: "shop/demo cannot read or write some keys: too few of their replicas are reachable. Do not delete any PVC. `kubectl annulus explain demo -n shop` names the nodes to bring back"
               runbook_url: "runbook#annulusunavailable"
       - eval_time: 29m
         alertname: AnnulusBackupFailed
@@ -91,7 +91,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, namespace: shop, name: demo}
             exp_annotations:
-              summary: "shop/demo: the next backup was due 3h 10m 0s ago, and none is complete since"
+              summary: "shop/demo: the next backup was due 3h 10m 0s ago, and none has completed since"
               runbook_url: "runbook#annulusbackupold"
       - eval_time: 135m
         alertname: AnnulusFollowerOld
@@ -101,7 +101,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, namespace: shop, name: second}
             exp_annotations:
-              summary: "shop/second follows another cluster, and what it holds is 2h 6m 0s old. `kubectl annulus explain second -n shop` says why"
+              summary: "shop/second is a standby, and its data is 2h 6m 0s old. `kubectl annulus explain second -n shop` says why"
               runbook_url: "runbook#annulusfollowerold"
       - eval_time: 60m
         alertname: AnnulusCertificateExpiring
@@ -118,7 +118,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, namespace: shop, name: demo, reason: RingUnverified, needs_help: "true"}
             exp_annotations:
-              summary: "shop/demo needs a person: RingUnverified. `kubectl annulus explain demo -n shop` says what to do"
+              summary: "shop/demo needs manual action: RingUnverified. `kubectl annulus explain demo -n shop` says what to do"
               runbook_url: "runbook#annulusactionneeded"
       # Lost data has an alert of its own.
       - eval_time: 1m
@@ -126,5 +126,5 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, namespace: shop, name: demo, reason: DataLost, needs_help: "true"}
             exp_annotations:
-              summary: "shop/demo has lost all copies of some data, and serves what is left. `kubectl annulus explain demo -n shop` names the backup to restore"
+              summary: "shop/demo has lost all replicas of some data, and is serving the rest. `kubectl annulus explain demo -n shop` names the backup to restore"
               runbook_url: "runbook#annulusdatalost"

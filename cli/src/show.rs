@@ -150,7 +150,7 @@ mod tests {
                 "rebalance": {"from": 3, "to": 5, "partitionsLeft": 12, "bytesMoved": 50, "bytesTotal": 100,
                               "bytesMinimum": 100, "eta": "3s"},
                 "conditions": [{"type": "AuthRequired", "status": "False", "message": "everyone may do everything"}],
-                "waiting": ["demo-4 copies 12 partitions"],
+                "waiting": ["demo-4 is copying 12 partitions"],
             },
         }))
         .unwrap();
@@ -159,6 +159,6 @@ mod tests {
         assert!(text.contains("3 -> 5 nodes: 12 partitions left, 50 of 100 bytes moved"), "{text}");
         assert!(text.contains("[####################....................]"), "{text}");
         assert!(text.contains("\nopen: everyone may do everything\n"), "{text}");
-        assert!(text.ends_with("waiting: demo-4 copies 12 partitions"), "{text}");
+        assert!(text.ends_with("waiting: demo-4 is copying 12 partitions"), "{text}");
     }
 }

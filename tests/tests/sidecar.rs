@@ -349,7 +349,7 @@ fn service_account_authenticates_with_its_token() -> anyhow::Result<()> {
     // A different error may come first, because a node closes the connection if it reloads the file while the sidecar
     // authenticates.
     eventually("it still has rights", || match redis::cmd("GET").arg("web:a").exec(&mut connection) {
-        Err(error) if error.to_string().contains("no rights") => Ok(()),
+        Err(error) if error.to_string().contains("service account has no permissions") => Ok(()),
         Err(error) => Err(error),
         Ok(()) => Err((redis::ErrorKind::Client, "it has").into()),
     })?;

@@ -55,7 +55,7 @@ async fn standby_applies_backups_and_is_promoted() -> anyhow::Result<()> {
     println!("{}", annulus(&first, &["backup", "kv"]).await?);
     let closed = first.until("closed", LIMIT, |cluster| !is(cluster, "Available")).await?;
     let said = closed.status.context("it has no status")?.waiting.concat();
-    ensure!(said.contains("its place was taken by"), "{said}");
+    ensure!(said.contains("records a failover to"), "{said}");
     let until_gone = Instant::now() + LIMIT;
     while say(&mut client, "PING").await.is_ok() {
         ensure!(Instant::now() < until_gone, "a client of the first cluster is still connected");
