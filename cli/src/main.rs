@@ -17,7 +17,7 @@ use std::time::Duration;
 
 /// Inspect, back up and restore Annulus clusters.
 #[derive(Parser)]
-#[command(name = "kubectl-annulus", bin_name = "kubectl annulus", version, about)]
+#[command(name = "kubectl-annulus", bin_name = "kubectl annulus", version = annulus_version::full(), about)]
 struct Arguments {
     #[command(subcommand)]
     command: Command,
@@ -118,6 +118,7 @@ enum Command {
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
+    annulus_version::init(annulus_version::source_commit!());
     let arguments = Arguments::parse();
     let source = Source::connect(arguments.namespace, arguments.context).await?;
     let mut shown = String::new();

@@ -22,7 +22,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// A node of Annulus, a leaderless, disk-backed, Redis-compatible key-value store.
 #[derive(Parser)]
-#[command(version, about)]
+#[command(version = annulus_version::full(), about)]
 struct Arguments {
     #[command(subcommand)]
     command: Command,
@@ -53,6 +53,7 @@ enum Command {
 }
 
 fn main() -> anyhow::Result<()> {
+    annulus_version::init(annulus_version::source_commit!());
     let arguments = Arguments::parse();
     let filter = std::env::var("RUST_LOG").ok().and_then(|filter| filter.parse().ok());
     tracing_subscriber::fmt()

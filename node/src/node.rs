@@ -22,6 +22,8 @@ use annulus_redis::clients::metrics::FrontMetrics;
 use annulus_redis::store::KeyValue;
 use futures::future::BoxFuture;
 use futures::{FutureExt, TryStreamExt};
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -268,6 +270,14 @@ fn secure(listeners: Listeners, tls: &Arc<Tls>, wanted: ClientTls) -> Listeners 
     }
 }
 
+fn registry_with_build_info() -> Registry {
+    let build = Family::<annulus_version::Labels, Gauge>::default();
+    build.get_or_create(&annulus_version::labels()).set(1);
+    let mut registry = Registry::default();
+    registry.register("annulus_build_info", "Always 1, with the node's version and commit as labels", build);
+    registry
+}
+
 /// Serves on all listeners until `shutdown` is cancelled. If a server exits unexpectedly, the node stops.
 async fn serve(
     coordinator: &Coordinator,
@@ -279,7 +289,7 @@ async fn serve(
         Some(tls) => secure(listeners, tls, coordinator.limits().redis.tls),
         None => listeners,
     };
-    let mut registry = Registry::default();
+    let mut registry = registry_with_build_info();
     if let Some(tls) = &parts.tls {
         registry.register_collector(Box::new(tls.clone()));
     }

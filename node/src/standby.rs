@@ -119,7 +119,8 @@ impl Control for Service {
         Ok(Response::new(NodeStatus {
             cluster: id(cluster),
             incarnation: id(incarnation),
-            version: String::from(env!("CARGO_PKG_VERSION")),
+            version: String::from(annulus_version::VERSION),
+            commit: String::from(annulus_version::commit()),
             credentials: self.tls.as_ref().map(|tls| tls.fingerprint()).unwrap_or_default(),
             certificate_error: self.tls.as_ref().and_then(|tls| tls.error()).unwrap_or_default(),
             standby: Some(Standby {

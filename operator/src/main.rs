@@ -31,7 +31,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 const VERSION_PAUSE: Duration = Duration::from_secs(2);
 
 #[derive(Parser)]
-#[command(name = "annulus-operator", version, about = "Runs Annulus clusters on Kubernetes")]
+#[command(name = "annulus-operator", version = annulus_version::full(), about = "Runs Annulus clusters on Kubernetes")]
 struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -102,6 +102,7 @@ enum LogFormat {
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
+    annulus_version::init(annulus_version::source_commit!());
     match Cli::parse().command {
         Command::Crd => {
             anstream::print!("{}", crd::yaml()?.join("---\n"));
@@ -138,7 +139,7 @@ async fn operate(run: Run) -> anyhow::Result<()> {
         version = version(&client) => version,
         () = stopped.clone() => return Ok(()),
     };
-    tracing::info!(version = env!("CARGO_PKG_VERSION"), kubernetes = version.git_version, "operator started");
+    tracing::info!(version = annulus_version::full(), kubernetes = version.git_version, "operator started");
     pages.ready.store(true, Ordering::Relaxed);
 
     act(run, client, lease_client, &pages, stopped).await?;

@@ -115,6 +115,9 @@ impl Default for Metrics {
             metrics.waiting.clone(),
         );
         registry.register("leader", "1 while this operator holds the lease", metrics.leader.clone());
+        let build = Family::<annulus_version::Labels, Gauge>::default();
+        build.get_or_create(&annulus_version::labels()).set(1);
+        registry.register("build_info", "Always 1, with the operator's version and commit as labels", build);
         Self { registry, ..metrics }
     }
 }

@@ -6,7 +6,7 @@ mod rebalance;
 
 use crate::apply::ApplyError;
 use crate::build;
-use crate::crd::{KeyValueCluster, KeyValueClusterStatus, LostData, NodeVolume, RingStatus};
+use crate::crd::{KeyValueCluster, KeyValueClusterStatus, LostData, NodeVersion, NodeVolume, RingStatus};
 use crate::validate::Invalid;
 use annulus_planner::{Action, Loss, Objects, Observed, Plan, Pod, Reason};
 use dynamo::ring::{Member, MemberState, Placement, Ring};
@@ -79,6 +79,8 @@ pub fn status(round: &Round<'_>) -> KeyValueClusterStatus {
         volume_size: round.volume_size.map(|size| size.0.clone()).or(before.volume_size),
         ring,
         data_level: round.ring.and_then(|ring| i32::try_from(ring.level).ok()).or(before.data_level),
+        operator_version: Some(annulus_version::full().to_owned()),
+        node_versions: node_versions(observed, &before.node_versions),
         rebalance,
         last_rebalance,
         lost_data: round.plan.loss(observed).map(|loss| lost_data(loss, round.cluster)),
@@ -185,6 +187,18 @@ fn volumes(round: &Round<'_>, before: Vec<NodeVolume>) -> Vec<NodeVolume> {
         Some(NodeVolume { node: member.name.clone(), incarnation, volume })
     };
     ring.members.iter().filter(|member| !member.gone).filter_map(volume).collect()
+}
+
+/// Returns the version of each pod's node. A node that is not serving keeps its previous entry.
+fn node_versions(observed: &Observed, before: &[NodeVersion]) -> Vec<NodeVersion> {
+    let entry = |pod: &Pod| match pod.answer() {
+        Some(answer) => {
+            let version = annulus_version::describe(&answer.status.version, &answer.status.commit);
+            Some(NodeVersion { node: pod.name.clone(), version })
+        }
+        None => before.iter().find(|known| known.node == pod.name).cloned(),
+    };
+    observed.pods.iter().filter_map(entry).collect()
 }
 
 fn lost_data(loss: &Loss, cluster: &KeyValueCluster) -> LostData {

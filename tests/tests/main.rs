@@ -17,4 +17,5 @@ mod reference;
 mod released;
 mod restart;
 mod sidecar;
+mod version;
 mod waiting;

@@ -19,7 +19,8 @@ pub use spec::{
     Zones,
 };
 pub use status::{
-    DATA_LOST, KeyValueClusterStatus, LastRebalance, LostData, NodeDisk, NodeVolume, RebalanceStatus, RingStatus,
+    DATA_LOST, KeyValueClusterStatus, LastRebalance, LostData, NodeDisk, NodeVersion, NodeVolume, RebalanceStatus,
+    RingStatus,
 };
 pub use user::{
     ClusterReference, KeyValueUser, KeyValueUserSpec, KeyValueUserStatus, PasswordSource, SecretTemplate,

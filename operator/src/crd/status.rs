@@ -51,6 +51,12 @@ pub struct KeyValueClusterStatus {
     /// The current data level.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub data_level: Option<i32>,
+    /// Version and commit of the operator that wrote this status.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub operator_version: Option<String>,
+    /// The version of each node, as it last reported it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub node_versions: Vec<NodeVersion>,
     /// The rebalance in progress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rebalance: Option<RebalanceStatus>,
@@ -118,6 +124,16 @@ pub struct NodeVolume {
     pub incarnation: String,
     /// Name of the PersistentVolume.
     pub volume: String,
+}
+
+/// The version of a node.
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq, Eq)]
+#[serde(rename_all = "camelCase")]
+pub struct NodeVersion {
+    /// Name of the node.
+    pub node: String,
+    /// Its version and commit. All versions before 0.6.0 report 0.1.0, without a commit.
+    pub version: String,
 }
 
 /// The disk use of a node.

@@ -518,3 +518,26 @@ fn reasons_that_need_manual_action_are_documented_and_have_alerts() {
         assert!(ALERTS.contains(&format!("- alert: Annulus{code}\n")), "no alert tells of {code}");
     }
 }
+
+#[test]
+fn status_reports_the_versions_of_the_operator_and_the_nodes() {
+    let mut world = World::new(3, 1);
+    world.settle();
+    let mut observed = world.observe();
+    for pod in &mut observed.pods {
+        let Observation::Answer(answer) = &mut pod.node else { panic!("{pod:?}") };
+        let (version, commit) = if pod.ordinal == 2 { ("0.6.0", "0123456789ab") } else { ("0.1.0", "") };
+        (answer.status.version, answer.status.commit) = (version.to_owned(), commit.to_owned());
+    }
+    let mut resource = crate::backups::cluster(&serde_json::json!({}));
+    let first = of_round(&observed, &Plan::default(), None, &mut resource, 100);
+    assert_eq!(first.operator_version, Some(format!("{} (unknown)", env!("CARGO_PKG_VERSION"))));
+    let nodes: Vec<_> = first.node_versions.iter().map(|one| (one.node.as_str(), one.version.as_str())).collect();
+    assert_eq!(nodes, [("demo-0", "0.1.0"), ("demo-1", "0.1.0"), ("demo-2", "0.6.0 (0123456789ab)")]);
+
+    observed.pods[2].node = Observation::NoAnswer("it is down".to_owned());
+    let second = of_round(&observed, &Plan::default(), None, &mut resource, 101);
+    assert_eq!(second.node_versions, first.node_versions);
+    observed.pods.pop();
+    assert_eq!(of_round(&observed, &Plan::default(), None, &mut resource, 102).node_versions.len(), 2);
+}

@@ -68,6 +68,7 @@ fn identity(server: &Server, overview: &Overview) -> Fields {
         ("redis_version", REDIS_VERSION.to_owned()),
         ("server_name", String::from("annulus")),
         ("annulus_version", env!("CARGO_PKG_VERSION").to_owned()),
+        ("annulus_commit", annulus_version::commit().to_owned()),
         // Some clients disable databases and cross-slot commands based on this field, which is unnecessary here. Clients that
         // detect a cluster use CLUSTER or `cluster_enabled`.
         ("redis_mode", String::from("standalone")),

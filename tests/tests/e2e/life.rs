@@ -26,7 +26,11 @@ async fn scaling_and_faults_under_load_lose_no_data() -> anyhow::Result<()> {
     kill_operator().await?;
     kvc.settled(5, LIMIT).await?;
     kvc.scale(3).await?;
-    kvc.settled(3, LIMIT).await?;
+    let status = kvc.settled(3, LIMIT).await?.status.unwrap_or_default();
+    let versions: Vec<&str> = status.node_versions.iter().map(|node| node.version.as_str()).collect();
+    let operator = status.operator_version.as_deref().unwrap_or_default();
+    ensure!(operator.starts_with(env!("CARGO_PKG_VERSION")), "the operator reports version {operator:?}");
+    ensure!(versions.starts_with(&[operator; 3]), "the nodes report {versions:?}, and the operator {operator}");
     no_request_failed(&workload)?;
 
     let before = ready_pod(&kvc, "kv-1").await?;
