@@ -22,6 +22,13 @@ const COMMANDS: &str = "commands.txt";
 /// Separates the data from the transactions in [`CONTENTS`].
 const UNDER_WAY: &str = "@under-way\n";
 
+// The name of each version's directory.
+const V0_1_0: &str = "778fd02";
+const V0_2_0: &str = "5a736ee";
+const V0_3_0: &str = "f66ac0f";
+const V0_4_0: &str = "192beb9";
+const V0_5_0: &str = "4ae61ed2";
+
 /// Returns the directory of a release.
 fn folder(release: &str) -> PathBuf {
     Path::new("released").join(release)
@@ -201,32 +208,32 @@ fn check_users(ring: &Ring) -> anyhow::Result<()> {
 }
 
 #[test]
-fn data_of_778fd02_is_whole() -> anyhow::Result<()> {
-    open("778fd02")
+fn data_of_version_0_1_0_is_intact() -> anyhow::Result<()> {
+    open(V0_1_0)
 }
 
 #[test]
-fn data_of_5a736ee_is_whole() -> anyhow::Result<()> {
-    open("5a736ee")
+fn data_of_version_0_2_0_is_intact() -> anyhow::Result<()> {
+    open(V0_2_0)
 }
 
 #[test]
-fn data_of_f66ac0f_is_whole() -> anyhow::Result<()> {
-    open("f66ac0f")
+fn data_of_version_0_3_0_is_intact() -> anyhow::Result<()> {
+    open(V0_3_0)
 }
 
 #[test]
-fn data_of_192beb9_is_whole() -> anyhow::Result<()> {
-    open("192beb9")
+fn data_of_version_0_4_0_is_intact() -> anyhow::Result<()> {
+    open(V0_4_0)
 }
 
 #[test]
-fn data_of_4ae61ed2_is_whole() -> anyhow::Result<()> {
-    open("4ae61ed2")
+fn data_of_version_0_5_0_is_intact() -> anyhow::Result<()> {
+    open(V0_5_0)
 }
 
 #[test]
 fn stores_of_every_release_are_split_at_level_5() -> anyhow::Result<()> {
-    let releases = ["778fd02", "5a736ee", "f66ac0f", "192beb9", "4ae61ed2"];
+    let releases = [V0_1_0, V0_2_0, V0_3_0, V0_4_0, V0_5_0];
     releases.into_iter().try_for_each(|release| split(release).context(release))
 }
