@@ -48,22 +48,22 @@ demo: ## Scale a cluster 3 -> 5 -> 3 under load on a real Kubernetes, and count 
 	KEEP='$(KEEP)' tests/demo.sh
 
 .PHONY: test
-test: ## Tests that need no root: format, clippy, unit, property and process tests, 10 simulations
-	SEEDS=10 tests/run.sh format lint sim unit
+test: SEEDS := 10
+test: ## Tests that need no root: format, clippy, unit, property and process tests, SEEDS=10 simulations
+	SEEDS=$(SEEDS) tests/run.sh format lint sim unit
 	@echo 'Skipped: slow tests, tests that need root, and the comparison with Redis. Run them with make test-system.'
 
 .PHONY: test-system
-test-system: ## Tests that need root, and Go to build Kubernetes: scripts, large tests, real faults, linearizability, cluster lifecycle
-	tests/run.sh scripts rustdoc unit-system faults-short linearizability-short life
+test-system: ## Tests that need root, and Go to build Kubernetes: scripts, large tests, real faults, linearizability, upgrade, cluster lifecycle
+	tests/run.sh scripts rustdoc unit-system faults-short linearizability-short upgrade life
 
-# A single run, so that Kubernetes builds in parallel with the Rust code.
 .PHONY: ci
 ci: ## The CI suite: test and test-system, with 50 simulations
-	FUZZ_SECONDS=2 tests/run.sh format lint scripts rustdoc sim-short unit unit-system faults-short linearizability-short life
+	.ci/run
 
 .PHONY: test-all
 test-all: ## All tests except `make soak`; takes hours
-	tests/run.sh format lint scripts rustdoc docs charts-check sim unit unit-system planted faults faults-planted linearizability upgrade cluster-check e2e release-check compat documentation page bench-short
+	tests/run.sh format lint scripts rustdoc docs charts-check sim unit unit-system planted faults faults-planted linearizability upgrade upgrade-oldest cluster-check e2e release-check compat documentation page bench-short
 
 .PHONY: check
 check: format lint unit ## Quick check between edits
@@ -201,18 +201,24 @@ linearizability: ## Check histories of five real nodes under faults with Porcupi
 linearizability-short: ## The shortest linearizability run: both controls, and each kind of fault
 	$(MAKE) --no-print-directory linearizability MINUTES=0
 
-# The commit of a release.
-COMMIT ?= 5a736ee
+# The version to upgrade from: the previous release, or another one from docs/upgrade.md.
+FROM ?= 0.5.0
+# The commit to record as a release, or to upgrade from instead.
+COMMIT ?=
 
 .PHONY: upgrade
-upgrade: ## Upgrade a ring from a release to the current code and roll it back, under load
+upgrade: ## Upgrade a ring from a release to the current code and roll it back, under load: make upgrade FROM=0.2.0
 	$(FAULT_TOOLS)
 	$(BUILD) -q --bin annulus-node --bin annulus-faults
-	released=$$(tests/released/build.sh '$(COMMIT)') && \
+	released=$$(tests/released/build.sh '$(or $(COMMIT),$(FROM))') && \
 		'$(CARGO_TARGET_DIR)/debug/annulus-faults' upgrade --released "$$released"
 
+.PHONY: upgrade-oldest
+upgrade-oldest: ## The same from the oldest version that supports rolling upgrades
+	$(MAKE) --no-print-directory upgrade FROM=0.2.0
+
 .PHONY: keep-release
-keep-release: ## Record a new release's data and interfaces for compatibility tests: make keep-release COMMIT=5a736ee
+keep-release: ## Record a new release's data and interfaces for compatibility tests: make keep-release COMMIT=ID
 	program=$$(tests/released/build.sh '$(COMMIT)') && export WRITE_RELEASED=1 && \
 		RELEASE='$(COMMIT)' PROGRAM="$$program" $(TEST) -q --test processes record -- --ignored --nocapture && \
 		$(TEST) -q --test processes interface:: && $(TEST) -q --bins the_command_line_accepts

@@ -1,19 +1,29 @@
 #!/usr/bin/env bash
-# Builds the node's program of a release from the history, once, and prints where it is: build.sh 5a736ee
+# Builds the node binary of a release from the Git history, once, and prints its path.
+#
+#   build.sh 0.5.0     a version from the table in docs/upgrade.md
+#   build.sh COMMIT    any commit
 set -euo pipefail
-# Clippy has new demands on old code.
-unset RUSTC_WORKSPACE_WRAPPER
 cd "$(dirname "$0")/../.."
 target=${CARGO_TARGET_DIR:-${XDG_CACHE_HOME:-$HOME/.cache}/annulus/target}
-release=$(git rev-parse --verify --quiet "$1^{commit}") ||
-  { echo "the history has no commit $1; in a shallow checkout, fetch it: git fetch --unshallow" >&2; exit 1; }
+name=${1:?name a version or a commit}
+if [[ $name =~ ^[0-9]+\.[0-9]+\.[0-9]+$ ]]; then
+  name=$(awk -v version="$1" '$1 == "|" && $2 == version && $4 ~ /^[0-9a-f]+$/ { print $4 }' docs/upgrade.md)
+  [[ -n $name ]] || { echo "docs/upgrade.md lists no commit for version $1" >&2; exit 1; }
+fi
+release=$(git rev-parse --verify --quiet "$name^{commit}") ||
+  { echo "the history has no commit $name; in a shallow checkout, fetch it: git fetch --unshallow" >&2; exit 1; }
 program=$target/released/${release:0:7}/annulus-node
 if [[ ! -x $program ]]; then
   source=$(mktemp -d)
   trap 'rm -rf "$source"' EXIT
-  # With the times of now: Cargo would take what another release has built for this one's.
+  # Use the current time, or else Cargo would treat the artifacts of another release as up to date.
   git archive "$release" | tar -x --touch -C "$source"
-  CARGO_TARGET_DIR=$target/released cargo build --workspace --locked --bin annulus-node --manifest-path "$source/Cargo.toml" >&2
+  # Share this checkout's build directory, so that unchanged dependencies are not compiled again. Only the binary goes to the
+  # separate target directory. Cargo hashes the wrapper's path into the names of workspace artifacts, so a wrapper that does
+  # nothing keeps the release's crates apart from this checkout's. It also replaces Clippy, whose new lints old code may fail.
+  CARGO_BUILD_BUILD_DIR=$target CARGO_TARGET_DIR=$target/released RUSTC_WORKSPACE_WRAPPER=/usr/bin/env CARGO_INCREMENTAL=0 \
+    cargo build --workspace --locked --bin annulus-node --manifest-path "$source/Cargo.toml" >&2
   install -D "$target/released/debug/annulus-node" "$program"
 fi
 echo "$program"
