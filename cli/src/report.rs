@@ -2,18 +2,21 @@
 //! are redacted.
 
 use crate::cluster::Source;
+use futures::AsyncReadExt;
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{Event, PersistentVolumeClaim, Pod};
 use kube::api::{Api, ListParams, LogParams};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use std::collections::VecDeque;
 use std::fmt::{Debug, Display, Write};
+use std::pin::pin;
 
 /// Maximum number of lines taken from the end of each log.
 const LOG_LINES_MAX: i64 = 2_000;
-/// Maximum size of each log, in case its lines are long.
-const LOG_BYTES_MAX: i64 = 1 << 20;
+/// Maximum number of bytes taken from the end of each log, in case its lines are long.
+const LOG_BYTES_MAX: usize = 1 << 20;
 /// Label selector of the operator's pods, as the chart labels them.
 const OPERATOR: &str = "app.kubernetes.io/name=annulus-operator";
 const LEFT_OUT: &str = "(redacted)";
@@ -72,16 +75,30 @@ async fn logs(text: &mut String, pods: &Api<Pod>, pod: &Pod) {
             container: container.clone(),
             previous,
             tail_lines: Some(LOG_LINES_MAX),
-            limit_bytes: Some(LOG_BYTES_MAX),
             ..LogParams::default()
         };
-        match (pods.logs(name, &which).await, previous) {
+        match (end_of_log(pods, name, &which).await, previous) {
             (Ok(log), true) => section(text, &format!("Log of {name} before its last restart"), log),
             (Ok(log), false) => section(text, &format!("Log of {name}"), log),
             // Most containers have never restarted, so they have no previous log.
             (Err(_), true) => {}
             (Err(error), false) => section(text, &format!("Log of {name}"), format!("cannot be read: {error}")),
         }
+    }
+}
+
+/// Returns the last [`LOG_BYTES_MAX`] bytes of a log. The API's `limitBytes` would return the first bytes instead.
+async fn end_of_log(pods: &Api<Pod>, name: &str, which: &LogParams) -> anyhow::Result<String> {
+    let mut stream = pin!(pods.log_stream(name, which).await?);
+    let (mut log, mut buffer) = (VecDeque::<u8>::new(), [0_u8; 8192]);
+    loop {
+        let bytes = stream.read(&mut buffer).await?;
+        if bytes == 0 {
+            return Ok(String::from_utf8_lossy(log.make_contiguous()).into_owned());
+        }
+        log.extend(&buffer[..bytes]);
+        let excess = log.len().saturating_sub(LOG_BYTES_MAX);
+        log.drain(..excess);
     }
 }
 

@@ -28,6 +28,11 @@ fn response(target: &str) -> Option<String> {
             };
             Some(json!({"apiVersion": "v1", "kind": "PodList", "metadata": {}, "items": items}).to_string())
         }
+        "/api/v1/namespaces/shop/pods/demo-0/log" if parameter("previous").is_none() => {
+            let mut log: String = (1..=2000).map(|line| format!("line {line} {}\n", "x".repeat(1000))).collect();
+            log.truncate(parameter("limitBytes").map_or(usize::MAX, |bytes| bytes.parse().unwrap()));
+            Some(log)
+        }
         _ => None,
     }
 }
@@ -85,4 +90,11 @@ fn missing_kubeconfig_is_reported() {
         .unwrap();
     let said = String::from_utf8_lossy(&output.stderr);
     assert!(!output.status.success() && said.contains("kubeconfig"), "{said}");
+}
+
+#[test]
+fn report_has_the_newest_lines_of_a_large_log() {
+    let report = report();
+    assert!(report.contains("\nline 2000 "), "the newest line is missing");
+    assert!(!report.contains("\nline 900 "), "the log exceeds 1 MiB");
 }
