@@ -97,7 +97,7 @@ enum Command {
         /// Backup to restore: the name of one of the cluster's backups, or a URL such as s3://BUCKET/FOLDER/NAME.
         #[arg(long, value_name = "BACKUP", default_value = "latest")]
         from: String,
-        /// Secret with the credentials and endpoint, if --from is a URL.
+        /// Secret with the credentials and endpoint (default: spec.backup.secretName, unless --from is a URL).
         #[arg(long, value_name = "SECRET")]
         secret_name: Option<String>,
         /// Restore the keys that match this Redis glob pattern, such as 'cart:*'. Existing keys are overwritten, unless

@@ -73,7 +73,7 @@ pub enum Command {
     Restore {
         /// Name or URL of the backup.
         from: String,
-        /// Secret with the credentials for `from`, if that is a URL.
+        /// Secret with the credentials for `from`. If `from` is a name, the default is the Secret of `spec.backup`.
         secret_name: Option<String>,
         /// Pattern of the keys to restore.
         keys: String,
@@ -221,22 +221,25 @@ fn on_request(
     id: &str,
 ) -> Result<Job, RequestError> {
     let backup = cluster.spec.backup.as_ref();
-    let usual =
-        || backup.map(|backup| (backup.to.clone(), backup.secret_name.clone())).ok_or(RequestError::NoPlace);
+    // Returns the location of `spec.backup`. A Secret in the request overrides that of the spec.
+    let usual = |secret_name: Option<String>| {
+        let place = backup.map(|backup| (backup.to.clone(), secret_name.or_else(|| backup.secret_name.clone())));
+        place.ok_or(RequestError::NoPlace)
+    };
     let (task, (place, secret_name)) = match command {
         Command::Backup { name: Some(name) } if !is_name(&name) => return Err(RequestError::Name(name)),
         Command::Backup { name } => {
             let (keep, keep_days) = backup.map_or((None, None), |backup| (backup.keep, backup.keep_days));
-            (Task::Backup { name, keep, keep_days }, usual()?)
+            (Task::Backup { name, keep, keep_days }, usual(None)?)
         }
         Command::Backups { at: Some(at), secret_name } => (Task::List, (at, secret_name)),
-        Command::Backups { at: None, .. } => (Task::List, usual()?),
+        Command::Backups { at: None, secret_name } => (Task::List, usual(secret_name)?),
         Command::Restore { from, secret_name, keys, only_missing } => {
             let place = match from.contains("://") {
                 true => (from, secret_name),
                 // `from` names one of the cluster's own backups.
                 false => {
-                    let (to, secret_name) = usual()?;
+                    let (to, secret_name) = usual(secret_name)?;
                     (format!("{}/{from}", to.trim_end_matches('/')), secret_name)
                 }
             };

@@ -464,6 +464,19 @@ fn request_is_executed_once() {
 }
 
 #[test]
+fn secret_of_a_request_overrides_that_of_the_spec() {
+    for command in [
+        json!({"restore": {"from": "latest", "keys": "*", "secretName": "other"}}),
+        json!({"backups": {"secretName": "other"}}),
+    ] {
+        let mut world = World::with_ring(&json!({"backup": {"to": "s3://backups/demo", "secretName": "keys"}}));
+        world.ask(&json!({"id": "a", "command": command}));
+        let pod = json!(job(&world.cluster, Purpose::Request).spec.unwrap().template.spec);
+        assert_eq!(pod["containers"][0]["envFrom"], json!([{"secretRef": {"name": "other"}}]), "{command}");
+    }
+}
+
+#[test]
 fn invalid_request_fails_with_a_reason() {
     let mut world = World::with_ring(&json!({}));
     for (command, expected) in [
