@@ -135,6 +135,17 @@ impl Shard {
         pending.or_else(|| self.cache.get(key).map(|cached| Some(cached.hash)))
     }
 
+    /// Returns whether a change is the newest pending one of its key, by comparing pointers: each write has its own allocation
+    /// for its value, and each removal for its key.
+    fn is_newest(&self, key: &Bytes, value: Option<&Bytes>) -> bool {
+        let is_same = |one: &Bytes, other: &Bytes| one.as_ptr_range() == other.as_ptr_range();
+        match (self.pending.get_key_value(key), value) {
+            (Some((_, Some(pending))), Some(value)) => is_same(&pending.value, value),
+            (Some((removed, None)), None) => is_same(removed, key),
+            _ => false,
+        }
+    }
+
     /// Caches a committed value. For a large value, only the hash is cached, because computing it takes longer than reading the
     /// value from the engine. Other values are cached without copying, and only if they are [`in_one_allocation`] with their key.
     /// A slice of a larger buffer, such as a page copied from another node, would retain that buffer.
@@ -175,7 +186,7 @@ impl Overlay {
             }
             let mut shard = self.shard(key).lock();
             shard.committed += 1;
-            let newest = shard.pending.get(key).is_some_and(|pending| same_allocation(pending.as_ref(), value));
+            let newest = shard.is_newest(key, value);
             let pending = if newest { shard.pending.remove_entry(key) } else { None };
             match pending {
                 // Only the newest change of a key is worth caching, because a replaced one is never read again.
@@ -217,18 +228,6 @@ impl Overlay {
         };
         let byte = key.get(at).copied().unwrap_or(0);
         usize::from(byte) % SHARDS
-    }
-}
-
-/// Returns whether the pending value is the one that was committed, by comparing pointers: each change has its own allocation.
-/// Two removals cannot be distinguished. At worst, a reader briefly sees a value that was written between them.
-fn same_allocation(pending: Option<&Hashed>, committed: Option<&Bytes>) -> bool {
-    match (pending, committed) {
-        (Some(Hashed { value, .. }), Some(committed)) => {
-            value.as_ptr() == committed.as_ptr() && value.len() == committed.len()
-        }
-        (None, None) => true,
-        _ => false,
     }
 }
 
@@ -376,8 +375,11 @@ impl Objects {
         let Some(current) = current.filter(|current| decide(&current.value)) else { return Ok(None) };
         let mut log = Vec::new();
         self.account(key, Some(&current), None, &mut log);
+        // The copy identifies this removal. Remove the old entry first, because `insert` would retain its key.
+        let key = Bytes::copy_from_slice(key);
         let change = Change::Remove { space: self.overlay.space, key: key.clone() };
-        shard.pending.insert(key.clone(), None);
+        shard.pending.remove(&key);
+        shard.pending.insert(key, None);
         Ok(Some(self.committer.submit_logged(vec![change], &log, reservation)))
     }
 }
@@ -448,6 +450,22 @@ mod tests {
         second.await.unwrap();
         assert_eq!(objects.read(&key(1)).unwrap().unwrap().value, "second");
         assert_eq!(engine.get(Space::Data, &key(1)).unwrap().unwrap(), "second");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn removal_stays_pending_when_an_earlier_removal_commits() {
+        let ((objects, engine), key) = (objects(SHARDS << 20), key(1));
+        let remove = |reservation| objects.remove_if(&key, reservation, |_| true).unwrap().unwrap();
+        behind(&engine, 1, b"old");
+        let first = remove(objects.committer.reserve_control().await);
+        drop(put(&objects, 1, b"between").await);
+        tokio::time::sleep(COMMIT_TIME / 2).await;
+        let second = remove(objects.committer.reserve_control().await);
+        first.await.unwrap();
+        assert_eq!(engine.get(Space::Data, &key).unwrap().unwrap(), "between");
+        assert!(objects.read(&key).unwrap().is_none());
+        second.await.unwrap();
+        assert!(!objects.overlay.has_pending());
     }
 
     #[tokio::test]
