@@ -69,7 +69,7 @@ pub async fn export(
     tokio::spawn(async move {
         let mut request = first;
         loop {
-            let answer = move |_: &dyn Engine| (export.answer(&request).map_err(unreadable), export);
+            let answer = move |_: &dyn Engine| (export.answer(&request), export);
             let page;
             (page, export) = reader.run(Work::Scan, answer).await;
             let is_last = page.is_err();
@@ -116,16 +116,18 @@ impl Export {
         Ok(Self { snapshot, tokens, after, _permit: permit })
     }
 
-    fn answer(&mut self, request: &ExportRequest) -> Result<PageReply, EngineError> {
+    fn answer(&mut self, request: &ExportRequest) -> Result<PageReply, Status> {
+        if request.keys.len() > KEYS_MAX {
+            return Err(Status::invalid_argument(format!("a request may name at most {KEYS_MAX} keys")));
+        }
         let mut packer = Packer::new(request.bytes_max.into());
         let more = if request.keys.is_empty() {
-            self.add_next(&mut packer)?
+            self.add_next(&mut packer).map_err(unreadable)?
         } else {
-            for key in request.keys.iter().take(KEYS_MAX) {
+            for key in &request.keys {
                 let token = self.snapshot.installed.view.token(key);
-                if let Some(object) =
-                    self.snapshot.frozen.get(&storage_key(token, key))?.filter(|object| self.is_shown(key, object))
-                {
+                let object = self.snapshot.frozen.get(&storage_key(token, key)).map_err(unreadable)?;
+                if let Some(object) = object.filter(|object| self.is_shown(key, object)) {
                     packer.push(key, &object);
                 }
             }

@@ -7,8 +7,9 @@ use annulus_proto::uuid_bytes;
 use annulus_proto::v1::peer_client::PeerClient;
 use annulus_proto::v1::snapshot_request::Step;
 use annulus_proto::v1::{ExportRequest, SlotRange, SnapshotRequest};
-use bytes::Buf;
+use bytes::{Buf, Bytes};
 use dynamo::object::Object;
+use dynamo::token::Token;
 use futures::future::try_join_all;
 use redis::pipe;
 use std::sync::atomic::Ordering::Relaxed;
@@ -33,22 +34,34 @@ async fn is_retained(ring: &VirtualRing, id: u64) -> bool {
     step(ring, 0, id, Step::Renew).await.is_ok()
 }
 
+/// Returns the packed objects of keys in the token's hash slot, from a node's snapshot.
+async fn export(
+    ring: &VirtualRing,
+    node: usize,
+    id: u64,
+    token: Token,
+    keys: Vec<Bytes>,
+) -> Result<Bytes, Status> {
+    let slots = SlotRange {
+        cluster: uuid_bytes(ring.view.ring().cluster),
+        incarnation: uuid_bytes(incarnation(node)),
+        first: token.slot().into(),
+        last: token.slot().into(),
+        placement_epoch: ring.view.placement_epoch(token),
+        snapshot: Some(id),
+    };
+    let request = ExportRequest { slots: Some(slots), bytes_max: 1 << 20, keys };
+    let pages = PeerClient::new(ring.channel(node).await).export(tokio_stream::iter([request])).await?;
+    let page = pages.into_inner().message().await?;
+    Ok(page.unwrap().packed)
+}
+
 /// Returns a key's numeric value, merged from the snapshots of a majority of its replicas.
 async fn read(ring: &VirtualRing, id: u64, key: &str) -> i64 {
     let (token, mut merged) = (ring.view.token(key.as_bytes()), Object::default());
     for member in &ring.view.placement(ring.view.partition(token)).unwrap().preference[..2] {
-        let node = usize::from(member.0);
-        let slots = SlotRange {
-            cluster: uuid_bytes(ring.view.ring().cluster),
-            incarnation: uuid_bytes(incarnation(node)),
-            first: token.slot().into(),
-            last: token.slot().into(),
-            placement_epoch: ring.view.placement_epoch(token),
-            snapshot: Some(id),
-        };
-        let request = ExportRequest { slots: Some(slots), bytes_max: 1 << 20, keys: vec![key.to_owned().into()] };
-        let pages = PeerClient::new(ring.channel(node).await).export(tokio_stream::iter([request])).await;
-        let mut packed = pages.unwrap().into_inner().message().await.unwrap().unwrap().packed;
+        let keys = vec![key.to_owned().into()];
+        let mut packed = export(ring, usize::from(member.0), id, token, keys).await.unwrap();
         if !packed.is_empty() {
             // Two lengths and the key precede the object.
             packed.advance(8 + key.len());
@@ -131,5 +144,19 @@ async fn snapshots_are_dropped_when_they_are_too_many_or_unused_or_the_disk_fill
     sleep(Duration::from_secs(2)).await;
     assert!(!is_retained(&ring, 4).await);
     assert_eq!(step(&ring, 0, 5, Step::Pause).await.unwrap_err().code(), Code::ResourceExhausted);
+    ring.stop().await;
+}
+
+/// The reader would take an ignored key for an absent one.
+#[tokio::test(start_paused = true)]
+async fn export_rejects_a_request_for_too_many_keys() {
+    let mut ring = VirtualRing::with(3, 16);
+    ring.start().await;
+    take(&ring, 1).await;
+    let key = Bytes::from_static(b"a");
+    let token = ring.view.token(&key);
+    export(&ring, 0, 1, token, vec![key.clone(); 4096]).await.unwrap();
+    let error = export(&ring, 0, 1, token, vec![key; 4097]).await.unwrap_err();
+    assert_eq!(error.code(), Code::InvalidArgument);
     ring.stop().await;
 }
