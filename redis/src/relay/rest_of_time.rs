@@ -39,7 +39,8 @@ fn place_of_block(arguments: &[&[u8]]) -> Option<usize> {
     }
 }
 
-fn arguments(request: &[u8]) -> Option<Vec<&[u8]>> {
+/// Splits a complete request into its arguments.
+pub(super) fn arguments(request: &[u8]) -> Option<Vec<&[u8]>> {
     let (count, mut rest) = number(request)?;
     let next = |_| {
         let (length, argument) = number(rest)?;

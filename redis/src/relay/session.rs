@@ -7,7 +7,7 @@
 
 use super::frame::Frames;
 use super::kept::{Kept, Room};
-use super::rest_of_time::with_rest_of_time;
+use super::rest_of_time::{arguments, with_rest_of_time};
 use crate::catalogue::table::{Access, Id, Plan, Spec};
 use crate::state::subscriptions::changes;
 use std::collections::VecDeque;
@@ -65,6 +65,12 @@ struct Agreement {
     /// Identifies the setting. A later request for the same setting replaces this one.
     about: Vec<u8>,
     request: Vec<u8>,
+}
+
+impl Agreement {
+    fn is_login(&self) -> bool {
+        self.about.split(|byte| *byte == b' ').any(|word| word == b"auth")
+    }
 }
 
 /// The effect of a request on the state of its connection.
@@ -150,7 +156,7 @@ impl Session {
         let number = self.sent;
         self.sent += 1;
         let request = self.kept.end(number);
-        let (spec, effect) = classify(&self.head);
+        let (spec, effect) = classify(&self.head, request.unwrap_or_default());
         self.head.clear();
         if spec.is_some_and(|spec| !is_harmless(spec)) {
             self.harmless_from = self.sent;
@@ -295,7 +301,10 @@ impl Session {
     /// new session that processes these requests and replies ends up with the same settings, unless the node rejects one.
     #[must_use]
     pub fn agreements(&self) -> Vec<u8> {
-        self.agreed.iter().flat_map(|agreement| &agreement.request).copied().collect()
+        // A repeated login moves behind the settings that required the earlier one, so it is also sent before them.
+        let starts_with_login = self.agreed.first().is_some_and(Agreement::is_login);
+        let login = self.agreed.iter().rfind(|agreement| agreement.is_login()).filter(|_| !starts_with_login);
+        login.into_iter().chain(&self.agreed).flat_map(|agreement| &agreement.request).copied().collect()
     }
 
     /// Returns the bytes to send after the setup requests: the unanswered requests, and the received part of the next one. If the
@@ -311,13 +320,14 @@ impl Session {
     }
 }
 
-/// Determines a request's command and its effect on the connection from its first bytes.
-fn classify(head: &[u8]) -> (Option<&'static Spec>, Effect) {
+/// Determines a request's command and its effect on the connection from its first bytes. `request` is the whole request, or
+/// empty if it was too large to buffer.
+fn classify(head: &[u8], request: &[u8]) -> (Option<&'static Spec>, Effect) {
     // Skip the argument count and the length lines: `*2`, `$3`, `GET`, `$1`, …
     let mut words = head.split(|byte| *byte == b'\n').skip(2).step_by(2).map(<[u8]>::trim_ascii_end);
     let Some(name) = words.next() else { return (None, Effect::Binds) };
     let spec = Spec::find(name);
-    (spec, spec.map_or(Effect::None, |spec| effect(spec, words)))
+    (spec, spec.map_or(Effect::None, |spec| effect(spec, words, request)))
 }
 
 /// Whether a command is safe to execute twice.
@@ -335,14 +345,14 @@ fn is_prompt(spec: &Spec) -> bool {
     !spec.waits() && spec.access != Access::All && !matches!(spec.group, "scripting" | "transactions")
 }
 
-fn effect<'a>(spec: &Spec, mut words: impl Iterator<Item = &'a [u8]>) -> Effect {
+fn effect<'a>(spec: &Spec, mut words: impl Iterator<Item = &'a [u8]>, request: &[u8]) -> Effect {
     let second = words.next().unwrap_or_default().to_ascii_lowercase();
     let about = |second: &[u8]| Effect::Agrees([spec.name.as_bytes(), b" ", second].concat());
     match spec.id {
         // HELLO without arguments is a query, and changes no setting.
         Id::Hello if second.is_empty() => Effect::None,
-        // A HELLO with AUTH is recorded separately, because a later HELLO without AUTH does not undo the login.
-        Id::Hello => about(&words.next().unwrap_or_default().to_ascii_lowercase()),
+        // A HELLO replaces only one with the same options, because it does not undo the options that it omits.
+        Id::Hello => about(hello_options(request).as_bytes()),
         Id::Auth | Id::Select => about(b""),
         Id::Annulus if second == b"consistency" => about(b""),
         Id::Client => match second.as_slice() {
@@ -357,6 +367,24 @@ fn effect<'a>(spec: &Spec, mut words: impl Iterator<Item = &'a [u8]>) -> Effect 
         Id::Reset | Id::Quit => Effect::Binds,
         id if changes(id) => Effect::Binds,
         _ => Effect::None,
+    }
+}
+
+/// Returns the names of the options of a HELLO request, in a fixed order.
+fn hello_options(request: &[u8]) -> &'static str {
+    let words = arguments(request).unwrap_or_default();
+    let (mut has_auth, mut has_name, mut index) = (false, false, 2_usize);
+    while let Some(option) = words.get(index) {
+        let is_auth = option.eq_ignore_ascii_case(b"auth");
+        has_auth |= is_auth;
+        has_name |= !is_auth;
+        index += if is_auth { 3 } else { 2 };
+    }
+    match (has_auth, has_name) {
+        (true, true) => "auth setname",
+        (true, false) => "auth",
+        (false, true) => "setname",
+        (false, false) => "",
     }
 }
 

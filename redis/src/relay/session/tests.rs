@@ -69,6 +69,28 @@ fn connection_settings_are_replayed() {
 }
 
 #[test]
+fn later_setup_requests_do_not_displace_a_login_or_name() {
+    let long = format!("HELLO 3 SETNAME {} AUTH u p", "a".repeat(HEAD_BYTES));
+    let cases: [(&[&str], &[usize]); 6] = [
+        (&["HELLO 3 SETNAME a AUTH u p", "HELLO 3 SETNAME b"], &[0, 1]),
+        (&[long.as_str(), "HELLO 3 SETNAME b"], &[0, 1]),
+        (&["HELLO 3 AUTH u p", "HELLO 3 SETNAME auth"], &[0, 1]),
+        (&["HELLO 3 AUTH u p SETNAME a", "HELLO 3 AUTH u p"], &[0, 1]),
+        (&["HELLO 3 AUTH u p SETNAME a", "HELLO 3 setname b auth u q"], &[1]),
+        (&["AUTH u p", "SELECT 1", "AUTH u q"], &[2, 1, 2]),
+    ];
+    for (requests, replayed) in cases {
+        let replayed: Vec<&str> = replayed.iter().map(|&index| requests[index]).collect();
+        let expected: String = replayed.iter().map(|line| request(line)).collect();
+        // The replay must result in the same setup requests.
+        for sent in [requests, replayed.as_slice()] {
+            let session = after(sent, &"+OK\r\n".repeat(sent.len()));
+            assert_eq!(String::from_utf8(session.agreements()).unwrap(), expected, "{sent:?}");
+        }
+    }
+}
+
+#[test]
 fn unanswered_or_failed_setup_requests_are_not_recorded() {
     let mut session =
         after(&["SELECT 1", "SELECT 99", "HELLO", "SET a 1", "SELECT 2", "SET b 2"], "+OK\r\n-ERR\r\n*0\r\n");
