@@ -6,6 +6,7 @@ use crate::commands::scan::{COUNT_MAX, walk};
 use crate::commands::store::{Found, Store};
 use crate::database::Database;
 use crate::store::{Consistency, KeyValue, RequestError};
+use crate::transaction::legacy::transfer::is_content;
 use bytes::Bytes;
 use dynamo::object::Object;
 use dynamo::token::slot;
@@ -77,21 +78,22 @@ pub async fn remove(store: &dyn KeyValue, key: &Key) -> Result<(), RequestError>
 }
 
 /// Returns one page of the live keys of all client databases, starting at the cursor `place`. A scan starts at 0. The page also
-/// includes the internal keys of transfers between hash slots.
+/// includes values in transit between hash slots, which are client data, but not the other internal keys of their transfers.
 ///
 /// # Errors
 /// Returns the store's [`RequestError`].
 pub async fn keys_from(store: &dyn KeyValue, place: u64) -> Result<KeyPage, RequestError> {
     let view = store.ring().ok_or(RequestError::NoRing)?;
     let page = walk(store, None, &view, place, COUNT_MAX / 10, PARTITIONS_AT_ONCE).await?;
-    let keys = page.stored_keys().map(|stored| {
+    let data = page.stored_keys().filter(|stored| Database::of(stored).is_of_clients() || is_content(stored));
+    let keys = data.map(|stored| {
         let (database, name) = Database::of_stored(stored);
         Key { database: database.number().into(), name }
     });
     Ok(KeyPage { keys: keys.collect(), next: page.next })
 }
 
-/// Whether any database contains a client-visible key.
+/// Whether any database contains a client-visible key, or a value is in transit to one.
 ///
 /// # Errors
 /// Returns the store's [`RequestError`].

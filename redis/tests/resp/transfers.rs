@@ -3,10 +3,13 @@
 use crate::memory::{Memory, Served, patient, serve};
 use annulus_redis::collections::PageKey;
 use annulus_redis::config::Limits;
+use annulus_redis::database::Database;
 use annulus_redis::rdb::{self, Items, Taken};
 use annulus_redis::store::{Consistency, KeyValue};
 use annulus_redis::{AcrossSlots, Backups, kept_for_backup, sweep_program, transfer_is_due_from_ms};
 use bytes::Bytes;
+use dynamo::hlc::Hlc;
+use dynamo::object::Payload;
 use dynamo::ring::{LEVEL_FIRST, LEVEL_NOTES};
 use dynamo::token::slot;
 use redis::aio::MultiplexedConnection;
@@ -471,4 +474,22 @@ async fn a_large_collection_is_moved_whole() {
     while !notes(&served.store).is_empty() {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
+}
+
+#[tokio::test]
+async fn value_in_transit_counts_as_a_key_but_notes_and_marks_do_not() {
+    let (served, mut connection) = served(LEVEL_NOTES).await;
+    let store = &served.store;
+    // A node that crashes at the end of a transfer leaves its mark.
+    let mark = Database::OF_TRANSFERS.stored(&Bytes::from_static(b"{c}12345678m"));
+    let (timestamp, payload) = (Hlc::from_wall(store.now_ms()), Payload::Bytes(Bytes::from_static(b"+OK\r\n")));
+    store.put_blind(&mark, dynamo::object::Value { timestamp, expires_at_ms: None, payload }, 1);
+    assert!(!rdb::holds_keys(store).await.unwrap());
+
+    run(&mut connection, "SET a moved").await.unwrap();
+    store.read_only.lock().unwrap().insert(slot(b"b"));
+    run(&mut connection, "RENAME a b").await.unwrap_err();
+    assert_eq!(notes(store).len(), 1);
+    assert!(rdb::holds_keys(store).await.unwrap());
+    assert!(!rdb::holds_more_than(store, 1).await.unwrap());
 }
