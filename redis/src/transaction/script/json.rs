@@ -276,7 +276,7 @@ fn array_length(table: &Table) -> mlua::Result<Option<usize>> {
         }
         items += 1;
     }
-    if length > SPARSE_LENGTH && length / SPARSE_RATIO > items {
+    if length > SPARSE_LENGTH && length > items * SPARSE_RATIO {
         return Err(mlua::Error::runtime("Cannot serialise table: excessively sparse array"));
     }
     Ok((length > 0).then_some(length))
@@ -354,6 +354,21 @@ mod tests {
         assert_eq!(run(r#"return cjson.encode(cjson.decode('{"a":[1,2,null]}'))"#), r#"{"a":[1,2,null]}"#);
         assert_eq!(run("return tostring(pcall(cjson.encode, {[1] = 1, [100] = 2}))"), "false");
         assert_eq!(run("return tostring(pcall(cjson.decode, '{'))"), "false");
+    }
+
+    #[test]
+    fn sparse_arrays_are_rejected_as_in_cjson() {
+        let lua = Lua::new();
+        lua.globals().set("cjson", library(&lua).unwrap()).unwrap();
+        for (table, is_accepted) in [
+            ("{[10] = 1}", true),
+            ("{1, 2, 3, 4, [11] = 5}", false),
+            ("{1, 2, 3, 4, 5, [12] = 6}", true),
+            ("{1, 2, 3, 4, 5, [13] = 6}", false),
+        ] {
+            let script = format!("return (pcall(cjson.encode, {table}))");
+            assert_eq!(lua.load(script.as_str()).eval::<bool>().unwrap(), is_accepted, "{table}");
+        }
     }
 
     /// Runs on a larger stack, because unoptimized builds need several times as much for nested input.
