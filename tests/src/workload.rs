@@ -5,7 +5,7 @@
 
 use crate::latencies::{Lately, Latencies};
 use crate::ledger::{Ledger, Tally, Verdict, value};
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use redis::aio::{ConnectionManager, ConnectionManagerConfig};
 use redis::{Client, Cmd, FromRedisValue};
@@ -93,9 +93,9 @@ pub async fn connect(address: &str) -> anyhow::Result<ConnectionManager> {
 /// Writes every key once, and returns the ledger of each writer.
 ///
 /// # Errors
-/// Fails if nothing responds at an address. Failed writes are only counted.
-pub async fn load(addresses: &[String], shape: Shape, counters: &Arc<Counters>) -> anyhow::Result<Vec<Ledger>> {
-    let mut writers = JoinSet::new();
+/// Fails if nothing responds at an address, or if a write fails in every attempt.
+pub async fn load(addresses: &[String], shape: Shape) -> anyhow::Result<Vec<Ledger>> {
+    let (mut writers, counters) = (JoinSet::new(), Arc::new(Counters::default()));
     for writer in 0..shape.writers {
         let mut connection = connect(&addresses[writer % addresses.len()]).await?;
         let counters = counters.clone();
@@ -113,6 +113,8 @@ pub async fn load(addresses: &[String], shape: Shape, counters: &Arc<Counters>) 
         let (writer, ledger) = done?;
         ledgers[writer] = ledger;
     }
+    let failed = counters.failed.load(Ordering::Relaxed);
+    ensure!(failed == 0, "{failed} of the initial writes failed: {:?}", counters.last_error);
     Ok(ledgers)
 }
 
@@ -249,4 +251,29 @@ pub async fn request<T: FromRedisValue>(
     }
     counters.failed.fetch_add(1, Ordering::Relaxed);
     None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+    use tokio::net::TcpListener;
+
+    #[tokio::test]
+    async fn load_fails_if_a_write_fails() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        tokio::spawn(async move {
+            let (requests, mut replies) = listener.accept().await.unwrap().0.into_split();
+            let mut lines = BufReader::new(requests).lines();
+            while let Ok(Some(line)) = lines.next_line().await {
+                if line.starts_with('*') {
+                    replies.write_all(b"-ERR disk full\r\n").await.unwrap();
+                }
+            }
+        });
+        let loaded = load(&[address], Shape { writers: 1, keys: 1, value_bytes: 0 }).await;
+        let error = loaded.map(drop).unwrap_err().to_string();
+        assert!(error.contains("1 of the initial writes failed") && error.contains("disk full"), "{error}");
+    }
 }

@@ -2,10 +2,9 @@
 
 use annulus_tests::kvc::sibling_binary;
 use annulus_tests::ring::{Ring, signal, supervise};
-use annulus_tests::workload::{self, Counters, Shape, Workload};
+use annulus_tests::workload::{self, Shape, Workload};
 use anyhow::{Context, ensure};
 use std::process::Command;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
@@ -14,7 +13,7 @@ const LIMIT: Duration = Duration::from_secs(120);
 
 async fn under_load(ring: &Ring) -> anyhow::Result<(Vec<String>, Workload)> {
     let addresses: Vec<String> = (0..3).map(|node| ring.address(node)).collect();
-    let ledgers = workload::load(&addresses, SHAPE, &Arc::new(Counters::default())).await?;
+    let ledgers = workload::load(&addresses, SHAPE).await?;
     let workload = Workload::start(&addresses, SHAPE, ledgers, Duration::from_millis(2)).await?;
     Ok((addresses, workload))
 }

@@ -2,11 +2,10 @@
 
 use crate::cluster::Cluster;
 use annulus_tests::ledger::{Ledger, Verdict};
-use annulus_tests::workload::{self, Counters, Shape, Workload};
+use annulus_tests::workload::{self, Shape, Workload};
 use anyhow::{Context, ensure};
 use redis::aio::MultiplexedConnection;
 use redis::{AsyncConnectionConfig, RedisResult};
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
@@ -48,7 +47,7 @@ impl Load {
     /// Fails if the ring does not respond.
     pub async fn start(cluster: &Cluster, clients_of: &[usize]) -> anyhow::Result<Self> {
         let addresses = cluster.addresses(clients_of);
-        let ledgers = workload::load(&addresses, SHAPE, &Arc::new(Counters::default())).await?;
+        let ledgers = workload::load(&addresses, SHAPE).await?;
         Ok(Self { workload: Workload::start(&addresses, SHAPE, ledgers, PAUSE).await? })
     }
 

@@ -8,7 +8,6 @@ use annulus_tests::workload::{self, Counters, Shape, Workload};
 use anyhow::{Context, ensure};
 use clap::Parser;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
@@ -79,15 +78,11 @@ async fn main() -> anyhow::Result<()> {
 
 async fn fill(addresses: &[String], shape: Shape) -> anyhow::Result<Vec<Ledger>> {
     println!("writing {} items of {} bytes", shape.keys, shape.value_bytes);
-    let (start, counters) = (Instant::now(), Arc::new(Counters::default()));
-    let ledgers = workload::load(addresses, shape, &counters).await?;
+    let start = Instant::now();
+    let ledgers = workload::load(addresses, shape).await?;
     let seconds = start.elapsed().as_secs_f64();
-    println!(
-        "{} items acknowledged in {seconds:.1} s ({:.0} puts/s, {} failed)",
-        counters.requests.load(Ordering::Relaxed),
-        shape.keys as f64 / seconds,
-        counters.failed.load(Ordering::Relaxed)
-    );
+    let items: usize = ledgers.iter().map(|ledger| ledger.keys().count()).sum();
+    println!("{items} items acknowledged in {seconds:.1} s ({:.0} puts/s)", items as f64 / seconds);
     Ok(ledgers)
 }
 

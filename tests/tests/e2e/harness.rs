@@ -2,11 +2,10 @@
 
 use annulus_tests::kvc::{Kvc, kubectl, kubectl_ok};
 use annulus_tests::ledger::Ledger;
-use annulus_tests::workload::{self, Counters, Shape, Workload};
+use annulus_tests::workload::{self, Shape, Workload};
 use anyhow::{Context, ensure};
 use redis::aio::MultiplexedConnection;
 use redis::{AsyncConnectionConfig, Client, RedisResult};
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -78,9 +77,7 @@ pub async fn load(kvc: &Kvc) -> anyhow::Result<(Vec<String>, Workload)> {
 /// Loads the cluster with data of the given shape, and starts reads and writes.
 pub async fn load_of(kvc: &Kvc, shape: Shape) -> anyhow::Result<(Vec<String>, Workload)> {
     let addresses = vec![kvc.login(None).await?];
-    let counters = Arc::new(Counters::default());
-    let ledgers = workload::load(&addresses, shape, &counters).await?;
-    ensure!(counters.failed.load(Ordering::Relaxed) == 0, "writes failed while nothing was wrong");
+    let ledgers = workload::load(&addresses, shape).await?;
     let workload = Workload::start(&addresses, shape, ledgers, Duration::from_millis(5)).await?;
     Ok((addresses, workload))
 }
