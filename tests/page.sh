@@ -17,14 +17,16 @@ browser=(chromium --headless --disable-gpu --disable-quic --no-first-run --disab
   --disable-component-update --user-data-dir="$scratch/browser")
 ((EUID)) || browser+=(--no-sandbox)
 
-# expect NAME TEXT...: the page has these words within half a minute, at each width.
+# expect NAME TEXT...: the page has these words within half a minute, at each width. Leaves its markup in $page.
 expect() {
-  local name=$1 width text page missing
+  local name=$1 width text missing
   shift
   for width in 400 900 1400; do
     for _ in {1..10}; do
       page=$("${browser[@]}" --window-size="$width,900" --virtual-time-budget=2500 --dump-dom \
         "http://127.0.0.1:$((port + 3000))/ui" 2>"$scratch/browser.log") || true
+      # The script at the end of the page contains every headline, whichever one is shown.
+      page=${page%%<script*}
       missing=
       for text; do [[ $page == *"$text"* ]] || missing=$text; done
       [[ $missing ]] || break
@@ -43,8 +45,9 @@ expect() {
 
 timeout 120 sh -c "until grep -q 'Try in another' '$scratch/log'; do sleep 0.5; done"
 expect at-rest "Healthy" "node-2" "20,000" "3 copies of each key"
+[[ $page != *"Moving data"* && $page != *"is unreachable"* ]] || { echo "the page at-rest has other headlines: $page" >&2 && exit 1; }
 "$node" dev scale 5 --dir "$scratch/ring" >/dev/null &
-expect moving "Moving data" "node-4" "receiving"
+expect moving "Moving data" "node-4" 'class="flow"'
 wait $!
 pid=$("$node" dev status --json --dir "$scratch/ring" | sed -n 's/.*"pid": *\([0-9]*\).*/\1/p' | tail -n 1)
 kill -STOP "$pid"
