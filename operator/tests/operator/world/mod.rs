@@ -273,7 +273,7 @@ impl World {
             }
             Action::GrowVolume { name, bytes } => {
                 let ordinal: u32 = name.rsplit('-').next().unwrap().parse().unwrap();
-                self.volumes.get_mut(&ordinal).unwrap().bytes = *bytes;
+                self.volumes.get_mut(&ordinal).unwrap().bytes = bytes;
             }
             Action::RestartPod { name, .. } => {
                 let ordinal = self.desired.ordinal(&name).unwrap();
