@@ -32,6 +32,9 @@ spec:
     - jsonPath: .status.rebalance.partitionsLeft
       name: Left
       type: integer
+    - jsonPath: .status.diskUse
+      name: Disk
+      type: string
     - jsonPath: .metadata.creationTimestamp
       name: Age
       type: date
@@ -84,12 +87,23 @@ spec:
                     type: string
                   namespaces:
                     description: |-
-                      Other namespaces whose KeyValueUsers may log in. Each entry has a `name`, and an optional `keyPrefix` such as `shop:`,
-                      which restricts its users to keys with that prefix. By default, only KeyValueUsers in the cluster's own namespace may log
-                      in. Changes take effect within two minutes, without a restart.
+                      Other namespaces whose KeyValueUsers may log in. Each entry has a `name`, an optional `keyPrefix` such as `shop:`, which
+                      restricts its users to keys with that prefix, and optional `databases`, which restricts them to those databases. By default,
+                      only KeyValueUsers in the cluster's own namespace may log in. Changes take effect within two minutes, without a restart.
                     items:
                       description: A namespace whose `KeyValueUser`s may log in.
                       properties:
+                        databases:
+                          description: |-
+                            The databases to which its users are limited, for applications that cannot prefix their keys. They may not run administrative
+                            commands, `FLUSHALL`, `FUNCTION` and `SCRIPT FLUSH`. Without a `keyPrefix`, they may run `FLUSHDB`. Default: all databases.
+                          items:
+                            format: int32
+                            maximum: 15.0
+                            minimum: 0.0
+                            type: integer
+                          maxItems: 16
+                          type: array
                         keyPrefix:
                           description: |-
                             Required prefix of all keys and channels that the namespace's users access, such as `shop:`. If set, these users also
@@ -99,8 +113,8 @@ spec:
                           type: string
                           x-kubernetes-validations:
                           - message: >-
-                              spec.auth.namespaces[].keyPrefix must be what keys begin with, such as 'shop:',
-                              and no pattern; remove spaces, '*' and other signs of patterns
+                              spec.auth.namespaces[].keyPrefix must be a literal prefix, such as 'shop:', not
+                              a pattern; remove spaces, '*' and other glob characters
                             rule: self.matches(r'^[^\s*?\[\]\\]*$')
                         name:
                           description: Name of the namespace.
@@ -123,6 +137,33 @@ spec:
                     minLength: 1
                     nullable: true
                     type: string
+                  secretTemplate:
+                    description: Additions to the Secret `NAME-user`, which exists unless `secretName` is set.
+                    nullable: true
+                    properties:
+                      annotations:
+                        additionalProperties:
+                          type: string
+                        description: Annotations of the Secret.
+                        type: object
+                      data:
+                        additionalProperties:
+                          type: string
+                        description: |-
+                          Additional keys, such as `REDIS_PASSWORD: $(password)`. `$(KEY)` is replaced by one of the operator's keys: `host`, `port`, `user`,
+                          `password` or `REDIS_URL`. `$(urlPassword)` is the URL-encoded password. Other text is left unchanged.
+                        type: object
+                        x-kubernetes-validations:
+                        - message: >-
+                            secretTemplate.data cannot replace the keys host, port, user, password,
+                            REDIS_URL, ca.crt and acl; choose another name
+                          rule: "['host', 'port', 'user', 'password', 'REDIS_URL', 'ca.crt', 'acl'].all(key, !(key in self))"
+                      labels:
+                        additionalProperties:
+                          type: string
+                        description: Labels of the Secret.
+                        type: object
+                    type: object
                 type: object
               backup:
                 description: Backup destination, schedule and retention.
@@ -155,7 +196,7 @@ spec:
                     nullable: true
                     type: string
                     x-kubernetes-validations:
-                    - message: "spec.backup.now is the name of a backup: it must begin with a letter or digit, hold only letters, digits, '.', '_' and '-', and not be 'latest'"
+                    - message: "spec.backup.now is a backup name: it must start with a letter or digit, contain only letters, digits, '.', '_' and '-', and not be 'latest'"
                       rule: self.matches('^[A-Za-z0-9][-._A-Za-z0-9]*$') && self != 'latest'
                   schedule:
                     description: |-
@@ -166,7 +207,7 @@ spec:
                     nullable: true
                     type: string
                     x-kubernetes-validations:
-                    - message: "spec.backup.schedule must have the five fields of cron: minute, hour, day of the month, month and day of the week, such as '0 3 * * *' for every night at three, in UTC"
+                    - message: "spec.backup.schedule must have the five cron fields: minute, hour, day of month, month and day of week, such as '0 3 * * *' for daily at 03:00 UTC"
                       rule: self.matches('^[-0-9A-Za-z*/,]+( +[-0-9A-Za-z*/,]+){4}$')
                   secretName:
                     description: |-
@@ -187,8 +228,8 @@ spec:
                     x-kubernetes-validations:
                     - message: >-
                         spec.backup.to must be s3://BUCKET/FOLDER, gs://BUCKET/FOLDER,
-                        az://CONTAINER/FOLDER or pvc://CLAIM/FOLDER; the endpoint and credentials go into the Secret that
-                        spec.backup.secretName names
+                        az://CONTAINER/FOLDER or pvc://CLAIM/FOLDER; put the endpoint and credentials in the Secret named
+                        by spec.backup.secretName
                       rule: >-
                         self.matches('^((s3|gs|az)://[A-Za-z0-9][-._A-Za-z0-9]+|pvc://[a-z0-9]([-.a-z0-9]*[a-z0-9])?)(/[^ ?#]*)?$') && !(self + '/').contains('/../')
                 required:
@@ -232,13 +273,39 @@ spec:
                 description: |-
                   Format level of the stored data. It is never lowered, and nodes of earlier releases cannot read a higher level than theirs. 2:
                   collections as large as the disks. 3: expiry of hash fields. 4: records of commands in flight between hash slots, and bounded
-                  metadata for each key. 5: storage in shards, which frees disk space even on a full disk. Default: the newest level for a new
-                  cluster; an upgraded cluster keeps its level.
+                  metadata for each key. 5: storage in shards, which frees disk space even on a full disk; eviction; read-only standbys; the
+                  order of hash fields. Default: the newest level for a new cluster; an upgraded cluster keeps its level.
                 format: int32
                 maximum: 5.0
                 minimum: 1.0
                 nullable: true
                 type: integer
+              eviction:
+                description: |-
+                  Makes the cluster a cache: nodes delete keys before their disks fill. Needs data level 5. A change restarts nothing. Default: nothing
+                  is evicted, and writes are refused when the disks are full.
+                nullable: true
+                properties:
+                  policy:
+                    description: |-
+                      `volatile-ttl` evicts only keys with an expiry, those that expire soonest first. `allkeys-lrm` evicts any key, the least recently
+                      modified first.
+                    enum:
+                    - volatile-ttl
+                    - allkeys-lrm
+                    type: string
+                  thresholdPercent:
+                    description: |-
+                      A node evicts while its live data exceeds this percentage of its usable space. A higher value means more compaction.
+                      Default: 70.
+                    format: int32
+                    maximum: 80.0
+                    minimum: 1.0
+                    nullable: true
+                    type: integer
+                required:
+                - policy
+                type: object
               image:
                 description: |-
                   Container image of the nodes. Default: the node image that the operator is configured with. A change restarts the pods one
@@ -342,13 +409,13 @@ spec:
                 - message: spec.partitions must be a power of two from 16 to 16384, such as 1024
                   rule: self in [16, 32, 64, 128, 256, 512, 1024, 2048, 4096, 8192, 16384]
                 - message: >-
-                    spec.partitions may only be raised, for partitions are split and never merged;
-                    keep it, or make another cluster with fewer and copy the data
+                    spec.partitions may only be raised, because partitions can be split but not
+                    merged; keep it, or create another cluster with fewer and copy the data
                   rule: self >= oldSelf
               paused:
                 description: |-
                   Pauses reconciliation of this cluster. Nodes keep serving, and the operator still updates the status and renews
-                  certificates.
+                  certificates. Changes to KeyValueUsers, including deletions, are not applied until the cluster is resumed.
                 type: boolean
               podTemplate:
                 description: Customizes the cluster's pods. A change restarts the pods one at a time.
@@ -3244,7 +3311,7 @@ spec:
                 nullable: true
                 type: string
                 x-kubernetes-validations:
-                - message: spec.replaceAfter must be a length of time of at least 10s, such as 30m or 1h30m
+                - message: spec.replaceAfter must be a duration of at least 10s, such as 30m or 1h30m
                   rule: self.matches('^([0-9]{1,6}[hms]){1,3}$') && duration(self) >= duration('10s')
               replicas:
                 default: 3
@@ -3294,8 +3361,8 @@ spec:
                 type: object
                 x-kubernetes-validations:
                 - message: >-
-                    spec.resources.limits.memory must be at least 256Mi, which a node needs; raise
-                    the limit, or remove it
+                    spec.resources.limits.memory must be at least 256Mi, the minimum for a node;
+                    raise the limit, or remove it
                   rule: "!has(self.limits) || !('memory' in self.limits) || !isQuantity(string(self.limits['memory'])) || quantity(string(self.limits['memory'])).compareTo(quantity('256Mi')) >= 0"
               restore:
                 description: |-
@@ -3318,10 +3385,10 @@ spec:
                     type: string
                     x-kubernetes-validations:
                     - message: >-
-                        spec.restore.from must be a folder, a backup or a .rdb file at s3://BUCKET/…,
-                        gs://BUCKET/…, az://CONTAINER/… or pvc://CLAIM/…, or a server redis://HOST:PORT or
-                        rediss://HOST:PORT; the endpoint, credentials and password go into the Secret
-                        that spec.restore.secretName names
+                        spec.restore.from must be a directory, a backup or a .rdb file at
+                        s3://BUCKET/…, gs://BUCKET/…, az://CONTAINER/… or pvc://CLAIM/…, or a server redis://HOST:PORT
+                        or rediss://HOST:PORT; put the endpoint, credentials and password in the Secret
+                        named by spec.restore.secretName
                       rule: >-
                         self.matches('^((s3|gs|az)://[A-Za-z0-9][-._A-Za-z0-9]+|pvc://[a-z0-9]([-.a-z0-9]*[a-z0-9])?)(/[^ ?#]*)?$|^rediss?://([^ :/?#@]+@)?[^ :/?#@]+(:[0-9]+)?$') && !(self + '/').contains('/../')
                   onlyMissing:
@@ -3342,8 +3409,8 @@ spec:
                 type: object
                 x-kubernetes-validations:
                 - message: >-
-                    spec.restore.follow is for a folder of backups, of which everything is
-                    restored; name one in spec.restore.from, and remove onlyMissing
+                    spec.restore.follow requires a backup directory and restores all keys; set
+                    spec.restore.from to a directory, and remove onlyMissing
                   rule: "!has(self.follow) || !self.follow || !(has(self.onlyMissing) && self.onlyMissing) && !self.from.matches('^rediss?://|[.]rdb$')"
               service:
                 description: >-
@@ -3408,6 +3475,14 @@ spec:
                   size: 10Gi
                 description: Settings of each node's persistent volume.
                 properties:
+                  maxSize:
+                    description: |-
+                      Lets the operator enlarge all volumes up to this size, by 50% whenever one is about three quarters full. The storage class
+                      must allow expansion. `size` is not changed. Default: volumes grow only with `size`.
+                    nullable: true
+                    pattern: >-
+                      ^(\+|-)?(([0-9]+(\.[0-9]*)?)|(\.[0-9]+))(([KMGTPE]i)|[numkMGTPE]|([eE](\+|-)?(([0-9]+(\.[0-9]*)?)|(\.[0-9]+))))?$
+                    x-kubernetes-int-or-string: true
                   onDelete:
                     default: Retain
                     description: Whether to retain or delete the volumes when the cluster is deleted.
@@ -3434,7 +3509,7 @@ spec:
                       ^(\+|-)?(([0-9]+(\.[0-9]*)?)|(\.[0-9]+))(([KMGTPE]i)|[numkMGTPE]|([eE](\+|-)?(([0-9]+(\.[0-9]*)?)|(\.[0-9]+))))?$
                     x-kubernetes-int-or-string: true
                     x-kubernetes-validations:
-                    - message: "spec.storage.size must be a size of at least 512Mi, such as 10Gi: a node keeps some room free for its own work"
+                    - message: "spec.storage.size must be a size of at least 512Mi, such as 10Gi: a node reserves some space for internal use"
                       rule: >-
                         isQuantity(string(self)) && quantity(string(self)).compareTo(quantity('512Mi'))
                         >= 0
@@ -3448,11 +3523,15 @@ spec:
                 type: object
                 x-kubernetes-validations:
                 - message: >-
-                    spec.storage.storageClassName may not be changed, for volumes keep their class;
-                    make another cluster in the class you want and copy the data
+                    spec.storage.storageClassName may not be changed, because a volume's class is
+                    immutable; create another cluster with the new class and copy the data
                   rule: >-
                     has(self.storageClassName) == has(oldSelf.storageClassName) &&
                     (!has(self.storageClassName) || self.storageClassName == oldSelf.storageClassName)
+                - message: >-
+                    spec.storage.maxSize must be a size of at least spec.storage.size; raise it, or
+                    remove it
+                  rule: "!has(self.maxSize) || !isQuantity(string(self.size)) || isQuantity(string(self.maxSize)) && quantity(string(self.maxSize)).compareTo(quantity(string(self.size))) >= 0"
               tls:
                 description: |-
                   TLS settings for client connections. Nodes always use mutual TLS with each other. A change restarts the pods one at a
@@ -3516,12 +3595,12 @@ spec:
                 type: object
                 x-kubernetes-validations:
                 - message: >-
-                    spec.tls.issuerRef and spec.tls.secretName exclude each other, for clients are
-                    shown one certificate; remove one of them
+                    spec.tls.issuerRef and spec.tls.secretName are mutually exclusive, because
+                    nodes present one certificate to clients; remove one of them
                   rule: "!has(self.issuerRef) || !has(self.secretName)"
                 - message: >-
-                    spec.tls.dnsNames is about a certificate of your own; name it in
-                    spec.tls.secretName, or its issuer in spec.tls.issuerRef
+                    spec.tls.dnsNames applies only to a custom certificate; set spec.tls.secretName
+                    or spec.tls.issuerRef
                   rule: "!has(self.dnsNames) || has(self.issuerRef) || has(self.secretName)"
               zones:
                 description: Spreads the replicas of each key across failure domains.
@@ -3551,9 +3630,9 @@ spec:
             type: object
             x-kubernetes-validations:
             - message: >-
-                spec.replicas must be at least spec.replicationFactor, for each item is kept on
-                that many distinct nodes; raise replicas, or lower replicationFactor in the same
-                change
+                spec.replicas must be at least spec.replicationFactor, because each key is
+                stored on that many distinct nodes; raise replicas, or lower replicationFactor in the
+                same change
               rule: self.replicas >= self.replicationFactor
             - message: >-
                 spec.consistency.read must be at most spec.replicationFactor; lower it, or
@@ -3850,6 +3929,39 @@ spec:
                 format: int32
                 nullable: true
                 type: integer
+              diskUse:
+                description: Disk use of the fullest volume, such as `43%`.
+                nullable: true
+                type: string
+              disks:
+                description: >-
+                  The disk use of each node, as it last reported it. Updated when a value changes
+                  by 1% of the capacity, or by both 25% and 1 MiB.
+                items:
+                  description: The disk use of a node.
+                  properties:
+                    capacityBytes:
+                      description: The size of its volume, or of the file system if that is smaller.
+                      format: int64
+                      type: integer
+                    liveBytes:
+                      description: Size of its keys and values, before compression.
+                      format: int64
+                      type: integer
+                    node:
+                      description: Name of the node.
+                      type: string
+                    usedBytes:
+                      description: Size of its files, including garbage and journals.
+                      format: int64
+                      type: integer
+                  required:
+                  - capacityBytes
+                  - liveBytes
+                  - node
+                  - usedBytes
+                  type: object
+                type: array
               lastRebalance:
                 description: The most recently finished rebalance.
                 nullable: true
@@ -4001,11 +4113,33 @@ spec:
                 - nodes
                 - partitions
                 type: object
+              nodeVersions:
+                description: The version of each node, as it last reported it.
+                items:
+                  description: The version of a node.
+                  properties:
+                    node:
+                      description: Name of the node.
+                      type: string
+                    version:
+                      description: >-
+                        Its version and commit. All versions before 0.6.0 report 0.1.0, without a
+                        commit.
+                      type: string
+                  required:
+                  - node
+                  - version
+                  type: object
+                type: array
               observedGeneration:
                 description: Generation of the spec that this status reflects.
                 format: int64
                 nullable: true
                 type: integer
+              operatorVersion:
+                description: Version and commit of the operator that wrote this status.
+                nullable: true
+                type: string
               phase:
                 description: |-
                   Summary of the cluster's state: Pending, Creating, Restoring, Following (a standby), Running (matches the spec), Updating,
@@ -4254,6 +4388,11 @@ spec:
                         nullable: true
                         type: string
                     type: object
+                  unobserved:
+                    description: |-
+                      Whether the standby's pod ran while the operator could not read its progress. The cluster may then contain newer backups than
+                      `upTo` indicates, or parts of two.
+                    type: boolean
                   upTo:
                     description: |-
                       Recovery point of a standby cluster. The standby contains every write and every deletion that the primary acknowledged
@@ -4327,16 +4466,16 @@ spec:
         type: object
         x-kubernetes-validations:
         - message: >-
-            metadata.name must have at most 40 characters, for pods and their labels are
-            named after it; choose a shorter name
+            metadata.name must have at most 40 characters, because it is used in pod names
+            and labels; choose a shorter name
           rule: size(self.metadata.name) <= 40
         - message: >-
-            metadata.name must begin with a letter and hold only lowercase letters, digits
-            and '-', for Services are named after it
+            metadata.name must start with a letter and contain only lowercase letters,
+            digits and '-', because Services are named after it
           rule: self.metadata.name.matches('^[a-z]([-a-z0-9]*[a-z0-9])?$')
         - message: >-
-            spec.storage.size may not be less than what the volumes have, for they cannot
-            shrink; keep the size, or make another cluster and copy the data
+            spec.storage.size must not be less than the current volume size, because
+            volumes cannot shrink; keep the size, or create another cluster and copy the data
           rule: >-
             string(self.spec.storage.size) == string(oldSelf.spec.storage.size) ||
             !has(oldSelf.status) || !has(oldSelf.status.volumeSize) ||

@@ -62,21 +62,68 @@ spec:
                 required:
                 - name
                 type: object
+              passwordFrom:
+                description: |-
+                  Takes the password from a Secret in the user's namespace, so that it can be the same in a standby cluster. Changes take effect
+                  within three minutes. Default: the operator generates a password.
+                nullable: true
+                properties:
+                  key:
+                    default: password
+                    description: The key that holds the password.
+                    maxLength: 253
+                    minLength: 1
+                    type: string
+                  secretName:
+                    description: Name of the Secret.
+                    maxLength: 253
+                    minLength: 1
+                    type: string
+                required:
+                - secretName
+                type: object
               rules:
                 description: |-
                   Keys, channels and commands that the user may access, as Redis ACL rules, such as `~shop:* &shop:* +@all -@dangerous`.
-                  Changes take effect within two minutes, without a restart.
+                  `db=1,2` restricts the user to those databases. Changes take effect within two minutes, without a restart.
                 maxLength: 4096
                 minLength: 1
                 type: string
                 x-kubernetes-validations:
                 - message: >-
-                    spec.rules must hold nothing but rules about keys, channels and commands, such
-                    as '~shop:* &shop:* +@all -@dangerous'; remove others, for the operator sets the
-                    password
+                    spec.rules must contain only rules for keys, channels, databases and commands,
+                    such as '~shop:* &shop:* +@all -@dangerous'; remove other rules, because the
+                    operator sets the password
                   rule: >-
                     (self + '
-                    ').matches(r'^\s*(([~&%+-]\S+|(?i:(all|reset)(keys|channels)|(all|no)commands))\s+)+$')
+                    ').matches(r'^\s*(([~&%+-]\S+|(?i:(all|reset)(keys|channels|dbs)|(all|no)commands|db=[0-9,]+))\s+)+$')
+              secretTemplate:
+                description: Additions to the Secret `NAME-kvuser`.
+                nullable: true
+                properties:
+                  annotations:
+                    additionalProperties:
+                      type: string
+                    description: Annotations of the Secret.
+                    type: object
+                  data:
+                    additionalProperties:
+                      type: string
+                    description: |-
+                      Additional keys, such as `REDIS_PASSWORD: $(password)`. `$(KEY)` is replaced by one of the operator's keys: `host`, `port`, `user`,
+                      `password` or `REDIS_URL`. `$(urlPassword)` is the URL-encoded password. Other text is left unchanged.
+                    type: object
+                    x-kubernetes-validations:
+                    - message: >-
+                        secretTemplate.data cannot replace the keys host, port, user, password,
+                        REDIS_URL, ca.crt and acl; choose another name
+                      rule: "['host', 'port', 'user', 'password', 'REDIS_URL', 'ca.crt', 'acl'].all(key, !(key in self))"
+                  labels:
+                    additionalProperties:
+                      type: string
+                    description: Labels of the Secret.
+                    type: object
+                type: object
             required:
             - cluster
             - rules
@@ -145,7 +192,7 @@ spec:
               secretName:
                 description: |-
                   Name of the Secret with the connection details: `REDIS_URL`, its parts `host`, `port`, `user` and `password`, and `ca.crt`
-                  for TLS. Delete the Secret to rotate the password.
+                  for TLS. Delete the Secret to rotate a generated password.
                 nullable: true
                 type: string
             type: object
@@ -155,8 +202,8 @@ spec:
         type: object
         x-kubernetes-validations:
         - message: >-
-            metadata.name must have at most 100 characters, for the Secret is named after
-            it; choose a shorter name
+            metadata.name must have at most 100 characters, because the Secret is named
+            after it; choose a shorter name
           rule: size(self.metadata.name) <= 100
     served: true
     storage: true
