@@ -184,7 +184,7 @@ mod tests {
             lines[1..],
             [
                 vec!["before-2.0", "2026-01-02T03:00:00Z", "7", "70"],
-                vec!["2026-01-01", "-", "-", "after", "a", "loss"]
+                vec!["2026-01-01", "-", "-", "after", "data", "loss"]
             ]
         );
         assert_eq!(super::table("nothing\n"), "there are no backups");

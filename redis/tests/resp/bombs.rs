@@ -343,7 +343,7 @@ async fn script_limits_also_cover_library_functions() {
         (String::from("return {unpack({1, 2, 3}, 2)}"), "*2\r\n:2\r\n:3\r\n"),
         (
             String::from("for i = 1, 5 do redis.call('publish', 'c', string.rep('x', 2^22)) end"),
-            "-ERR the messages",
+            "-ERR the total size of the messages",
         ),
     ] {
         let request = format!("EVAL \"{script}\" 0\r\n");
