@@ -12,7 +12,7 @@ use crate::server;
 use crate::storage::{ActorIds, Committer, DiskMetrics, Engine, EngineError, Space};
 use crate::sync::{AntiEntropy, Delivery, Filling, Puller, Snapshots, Unlisted};
 use crate::tls::Tls;
-use crate::tombstones::{Collector, Evictor, sweep_collections};
+use crate::tombstones::{Backpressure, Collector, Evictor, sweep_collections};
 use annulus_pki::Role;
 use annulus_proto::v1::SignedRing;
 use annulus_proto::v1::control_server::ControlServer;
@@ -210,7 +210,7 @@ pub(crate) fn assemble(
         snapshots: Snapshots::new(ring.clone(), replica.clone(), limits.disk_reserve_bytes),
         name: identity.name,
         started: Instant::now(),
-        evictor: Evictor::new(replica.clone(), &limits),
+        evictor: Evictor::new(replica.clone(), Backpressure::new(peers.clone(), limits.request_timeout), &limits),
         ring,
         replica,
         peers,

@@ -20,9 +20,9 @@ const TIMEOUT: Duration = Duration::from_secs(240);
 struct Disk(PathBuf);
 
 impl Disk {
-    fn mount(path: PathBuf) -> anyhow::Result<Self> {
+    fn mount(path: PathBuf, bytes: u64) -> anyhow::Result<Self> {
         std::fs::create_dir(&path)?;
-        let size = format!("size={DISK_BYTES}");
+        let size = format!("size={bytes}");
         let mounted = Command::new("mount").args(["-t", "tmpfs", "-o", &size, "none"]).arg(&path).status()?;
         ensure!(mounted.success(), "mounting a file system requires root");
         Ok(Self(path))
@@ -43,9 +43,14 @@ struct SmallRing {
 }
 
 impl SmallRing {
-    fn start(flags: &[&str]) -> anyhow::Result<Self> {
+    fn start() -> anyhow::Result<Self> {
+        Self::with_disks([DISK_BYTES; 3], &[])
+    }
+
+    /// Starts a ring whose disks have these sizes. The client connects to the first node.
+    fn with_disks(sizes: [u64; 3], flags: &[&str]) -> anyhow::Result<Self> {
         let (dir, resp_port) = (tempfile::tempdir()?, free_ports()?);
-        let disks = (0..3).map(|node| Disk::mount(dir.path().join(format!("node-{node}"))));
+        let disks = (0..3).map(|node| Disk::mount(dir.path().join(format!("node-{node}")), sizes[node]));
         let disks = disks.collect::<anyhow::Result<_>>()?;
         let supervisor = supervise(dir.path(), resp_port, &ENVIRONMENT, &[&["--nodes", "3"], flags].concat())?;
         let ring = Ring { supervisor, dir, resp_port };
@@ -54,7 +59,7 @@ impl SmallRing {
 
     /// Returns a ring whose disks are full, and the number of bytes that it has accepted.
     fn full() -> anyhow::Result<(Self, u64)> {
-        let mut ring = Self::start(&[])?;
+        let mut ring = Self::start()?;
         ensure!(ring.filler.fill(TIMEOUT)?, "the disks did not fill up");
         let bytes = ring.filler.bytes();
         ensure!(bytes > DISK_BYTES / 4, "only {bytes} bytes were accepted");
@@ -121,7 +126,7 @@ fn flushall_frees_the_disks_and_writes_resume() -> anyhow::Result<()> {
 
 #[test]
 fn expiry_frees_the_disks_and_writes_resume() -> anyhow::Result<()> {
-    let mut ring = SmallRing::start(&[])?;
+    let mut ring = SmallRing::start()?;
     // All keys expire at the same time. If the disks are not full by then, retry with twice the TTL.
     let mut lifetime = Duration::from_secs(25);
     loop {
@@ -142,7 +147,9 @@ fn expiry_frees_the_disks_and_writes_resume() -> anyhow::Result<()> {
 
 #[test]
 fn a_cache_accepts_writes_of_five_times_its_disk_size() -> anyhow::Result<()> {
-    let mut ring = SmallRing::start(&["--eviction", "allkeys-lrm"])?;
+    // The client's node never runs short of space, so it must slow down for the sake of the others.
+    let mut ring =
+        SmallRing::with_disks([4 * DISK_BYTES, DISK_BYTES, DISK_BYTES], &["--eviction", "allkeys-lrm"])?;
     for _ in 0..5 {
         ring.filler.write(DISK_BYTES, 2 * TIMEOUT)?;
         assert_eq!(ring.filler.bytes_at_first_refusal, None);

@@ -133,6 +133,10 @@ impl Coordinator {
             Some(Operation::Expired(expired)) => Ok(self.deliver_expired(&expired)),
             Some(Operation::Subscribers(asked)) => Ok(self.subscribers_for(&asked)),
             Some(Operation::ListClients(asked)) => Ok(self.clients_for(&asked)),
+            Some(Operation::DelayWrites(_)) => {
+                self.parts.evictor.backpressure().handle_request();
+                Ok(reply::Result::Stored(Stored::default()))
+            }
             Some(Operation::Wait(wait)) => {
                 self.waits_for(&wait).ok_or_else(|| invalid("the wait request names an invalid node"))
             }

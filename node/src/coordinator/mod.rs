@@ -261,7 +261,7 @@ impl KeyValue for Coordinator {
     }
 
     fn write_delay(&self) -> Option<BoxFuture<'static, ()>> {
-        self.parts.evictor.write_delay()
+        self.parts.evictor.backpressure().write_delay()
     }
 
     fn limits(&self) -> &Limits {

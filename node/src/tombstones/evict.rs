@@ -4,8 +4,9 @@
 //! Tokens are hashes, so samples are alike, and all nodes arrive at about the same cut-off time without exchanging it. Neither reads nor
 //! writes maintain an index. An eviction is a conditional delete on all replicas, so it also relieves the other nodes.
 //!
-//! If writers outrun eviction or compaction, their commands are delayed, so that the disk does not fill.
+//! If writers outrun eviction or compaction, their commands are delayed (`backpressure`), so that the disk does not fill.
 
+use super::backpressure::Backpressure;
 use super::scan::Scanned;
 use crate::config::Limits;
 use crate::replica::Replica;
@@ -17,7 +18,7 @@ use annulus_redis::store::{HELD_BYTES_MAX, KeyValue};
 use bytes::Bytes;
 use dynamo::object::Object;
 use dynamo::ring::{Eviction, EvictionOrder};
-use futures::future::{BoxFuture, join_all};
+use futures::future::join_all;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
@@ -50,10 +51,8 @@ const DELAY_DIVISOR: u64 = 3;
 pub struct Evictor {
     replica: Arc<Replica>,
     reserve_bytes: u64,
-    delay_max: Duration,
+    backpressure: Arc<Backpressure>,
     evicted: AtomicU64,
-    /// Whether the disk is about to fill.
-    is_behind: AtomicBool,
     /// Whether the last pass over all data found nothing to evict. Delaying writes does not help then.
     is_exhausted: AtomicBool,
 }
@@ -87,13 +86,12 @@ struct Unswept {
 impl Evictor {
     /// Creates an evictor, which does nothing until it is [run](Evictor::run).
     #[must_use]
-    pub fn new(replica: Arc<Replica>, limits: &Limits) -> Arc<Self> {
+    pub fn new(replica: Arc<Replica>, backpressure: Arc<Backpressure>, limits: &Limits) -> Arc<Self> {
         Arc::new(Self {
             replica,
             reserve_bytes: limits.disk_reserve_bytes,
-            delay_max: limits.request_timeout,
+            backpressure,
             evicted: AtomicU64::new(0),
-            is_behind: AtomicBool::new(false),
             is_exhausted: AtomicBool::new(false),
         })
     }
@@ -104,16 +102,10 @@ impl Evictor {
         self.evicted.load(Relaxed)
     }
 
-    /// See [`KeyValue::write_delay`].
+    /// The backpressure that this evictor controls.
     #[must_use]
-    pub fn write_delay(self: &Arc<Self>) -> Option<BoxFuture<'static, ()>> {
-        let evictor = self.is_behind.load(Relaxed).then(|| self.clone())?;
-        Some(Box::pin(async move {
-            let deadline = Instant::now() + evictor.delay_max;
-            while evictor.is_behind.load(Relaxed) && Instant::now() < deadline {
-                sleep(CHECK_INTERVAL / 2).await;
-            }
-        }))
+    pub fn backpressure(&self) -> &Arc<Backpressure> {
+        &self.backpressure
     }
 
     /// Evicts until `shutdown`, and then finishes the transactions that it has started.
@@ -128,7 +120,7 @@ impl Evictor {
         loop {
             let space = policy(store).and_then(|policy| self.space(policy));
             let is_behind = space.is_some_and(|space| space.is_nearly_full()) && !self.is_exhausted.load(Relaxed);
-            self.is_behind.store(is_behind, Relaxed);
+            self.backpressure.update(is_behind);
             sleep(if space.is_some() { CHECK_INTERVAL } else { IDLE_INTERVAL }).await;
         }
     }

@@ -11,8 +11,9 @@
 //! The queues between the loops are bounded. When one is full, the slot is marked, and is scanned again once the queue has
 //! capacity.
 //!
-//! In a cache, `evict` deletes live keys before the disk fills.
+//! In a cache, `evict` deletes live keys before the disk fills, and `backpressure` delays writers that outpace it.
 
+mod backpressure;
 mod collect;
 mod due;
 mod evict;
@@ -24,6 +25,7 @@ mod remove;
 mod scan;
 mod sweep;
 
+pub use backpressure::Backpressure;
 pub use collect::{Collector, CollectorView};
 pub use evict::Evictor;
 pub use expiry::Gone;
