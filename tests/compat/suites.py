@@ -22,8 +22,8 @@ import time
 from xml.etree import ElementTree
 
 CACHE = pathlib.Path(os.environ.get("XDG_CACHE_HOME", pathlib.Path.home() / ".cache")) / "annulus/compat/suites"
-EXPECTED = pathlib.Path(__file__).with_suffix("")
-PYTEST = ["pytest==9.1.1", "pytest-asyncio", "pytest-mock", "pytest-timeout", "redis==8.2.1"]
+EXPECTED = pathlib.Path(__file__).resolve().with_suffix("")
+PYTEST = ["pytest==9.1.1", "pytest-asyncio", "pytest-mock", "pytest-timeout"]
 
 
 class Pytest:
@@ -49,7 +49,7 @@ class Pytest:
         report.unlink(missing_ok=True)
         selection = " and ".join(f"not {name}" for name in left_out)
         options = ["-q", "--tb=short", "--timeout=60", f"--junitxml={report}", "-k", selection, *self.options]
-        environment = {**os.environ, "PATH": f"{self.programs}:{os.environ['PATH']}"}
+        environment = {**os.environ, "PATH": f"{self.programs}:{os.environ['PATH']}", "PYTHONPATH": str(EXPECTED), "PYTHONDONTWRITEBYTECODE": "1"}
         pytest = [self.programs / "python", "-m", "pytest", *options, *(tests or self.tests)]
         subprocess.run(pytest, cwd=self.source, env=environment, stdout=log, stderr=log, check=False)
         results = {}
@@ -96,16 +96,17 @@ class GoTest:
 
 OF_REDIS_PY = ["commands", "encoding", "function", "hash", "lock", "monitor", "pipeline", "pubsub", "scripting"]
 SUITES = {
-    "rq": Pytest("rq", "3.1.0", ["psutil"], 6379, ["tests"]),
+    # With redis-py 8.2, a worker that exits may wait a minute for its Pub/Sub thread, because of a race between the two libraries.
+    "rq": Pytest("rq", "3.1.0", ["psutil", "redis==7.1.0"], 6379, ["tests"]),
     "redis-py": Pytest(
         "redis",
         "8.2.1",
         ["numpy", "packaging", "pybreaker", "redis-entraid", "ujson", "xxhash", "opentelemetry-sdk"],
         6379,
         [f"tests/test_{name}.py" for name in OF_REDIS_PY],
-        ["-m", "not onlycluster and not redismod and not replica and not ssl"],
+        ["-m", "not onlycluster and not redismod and not replica and not ssl", "-p", "plain_client", "--redis-cluster-nodes=3"],
     ),
-    "fakeredis": Pytest("fakeredis", "2.42.0", ["hypothesis", "lupa", "valkey"], 6390, ["test/test_mixins"], ["-m", "real"]),
+    "fakeredis": Pytest("fakeredis", "2.42.0", ["hypothesis", "lupa", "redis==8.2.1", "valkey"], 6390, ["test/test_mixins"], ["-m", "real"]),
     "asynq": GoTest("github.com/hibiken/asynq@v0.26.0", [".", "./internal/rdb"]),
 }
 
