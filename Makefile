@@ -91,7 +91,7 @@ docs: ## Check the binaries for rustdoc warnings too
 
 # Tests that need redis-server, mounts or 9,000 connections, or take about a minute: data of all releases, simultaneous disk
 # losses, and long random histories.
-SYSTEM_TESTS := differential:: from_redis:: full_disk:: in_the_order_of_redis many_connections every_wish_while_every_change_runs any_story walks:: released::data:: \
+SYSTEM_TESTS := differential:: from_redis:: full_disk:: same_order_as_by_redis many_connections every_wish_while_every_change_runs any_story walks:: released::data:: \
 	a_restore_that_failed_begins one_large_collection two_nodes_that_lose_their_disks any_change_at_any_moment \
 	a_bug_that_is_put_in
 SHORT_TESTS := --tests -- $(addprefix --skip ,$(SYSTEM_TESTS))
@@ -108,7 +108,7 @@ unit: ## Fast unit, property and process tests, or a selection: ONLY="--test pro
 .PHONY: unit-system
 unit-system: ## Tests that are slow, need 20,000 open files, or compare with redis-server (which this installs)
 	tests/packages.sh redis-server=redis-server
-	$(TEST) --no-fail-fast --test resp --test processes --test operator --test algorithms -- $(SYSTEM_TESTS)
+	$(TEST) --no-fail-fast --test resp --test nodes --test processes --test operator --test algorithms -- $(SYSTEM_TESTS)
 
 .PHONY: documentation
 documentation: ## Run the commands in the documentation verbatim, locally and on a real Kubernetes
