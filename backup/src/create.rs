@@ -49,6 +49,9 @@ pub struct Options {
     pub after_loss: bool,
     /// When the loss was detected (RFC 3339), if that is known.
     pub lost_at: Option<String>,
+    /// The name of the last backup from before the latest data loss, which is always retained. The manifests identify it only if
+    /// a backup was taken before the loss was confirmed.
+    pub before_loss: Option<String>,
     /// Maximum read rate from all members together. `None` uses the ring's rate limit for copying.
     pub bytes_per_second: Option<u64>,
     /// How long to wait for unreachable members.
@@ -67,6 +70,7 @@ impl Default for Options {
             keep: Keep::default(),
             after_loss: false,
             lost_at: None,
+            before_loss: None,
             bytes_per_second: None,
             wait_max: Duration::from_secs(600),
             file_bytes: 256 << 20,
@@ -142,7 +146,7 @@ pub async fn create(
         snapshots.release(&*cluster).await;
     }
     let manifest = written?;
-    let said = remove_needless(to, &manifest, options.keep).await.unwrap_or_else(|left| {
+    let said = remove_needless(to, &manifest, options).await.unwrap_or_else(|left| {
         tracing::warn!(left);
         Some(left)
     });
@@ -289,8 +293,8 @@ fn check_name(name: &str) -> Result<(), Error> {
 
 /// Deletes the leftover files and old backups that a complete backup makes obsolete, and no other files. Returns a message about
 /// backups that were retained beyond `keep`. An error lists what could not be deleted; the new backup is valid either way.
-async fn remove_needless(to: &Folder, newest: &Manifest, keep: Keep) -> Result<Option<String>, String> {
-    let folder = to.child(&newest.name);
+async fn remove_needless(to: &Folder, newest: &Manifest, options: &Options) -> Result<Option<String>, String> {
+    let (folder, keep) = (to.child(&newest.name), options.keep);
     folder.remove_beginnings();
     let files = folder.files().await;
     let files = files.map_err(|error| format!("the backup is complete, but cleanup failed: {error}"))?;
@@ -298,7 +302,10 @@ async fn remove_needless(to: &Folder, newest: &Manifest, keep: Keep) -> Result<O
     let files: Vec<_> = files.map(|name| (folder.child(name), false)).collect();
     let not_removed = |error: Error| format!("the backup is complete, but old backups were not removed: {error}");
     let all = if keep == Keep::default() { Ok(Listing::default()) } else { Listing::read(to).await };
-    let Listing { backups, unreadable } = all.map_err(not_removed)?;
+    let Listing { mut backups, unreadable } = all.map_err(not_removed)?;
+    for backup in &mut backups {
+        backup.before_loss |= options.before_loss.as_ref() == Some(&backup.name);
+    }
     let Sorted { needless: old, spared, before_loss } = keep.sort(&backups, newest);
     if let Some(last) = before_loss.filter(|last| !last.before_loss) {
         let marked = Manifest { before_loss: true, ..last.clone() };

@@ -140,6 +140,7 @@ impl Backup {
             keep: Keep { newest: keep.map(count), days: keep_days.map(count) },
             after_loss,
             lost_at: environment().remove("ANNULUS_LOST_AT"),
+            before_loss: environment().remove("ANNULUS_BEFORE_LOSS"),
             bytes_per_second: limit,
             wait_max: Duration::from_secs(guest.wait),
             ..Options::default()

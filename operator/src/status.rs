@@ -67,6 +67,8 @@ pub fn status(round: &Round<'_>) -> KeyValueClusterStatus {
     let (rebalance, last_rebalance) = rebalance::rebalance(round, &before);
     let health = health(observed, round.ring);
     let disks = disks::disks(observed, before.disks);
+    let lost_data = round.plan.loss(observed).map(|loss| lost_data(loss, round.cluster));
+    let backup_before_loss = lost_data.as_ref().and_then(|lost| lost.last_backup.as_ref()?.name.clone());
     KeyValueClusterStatus {
         disk_use: disks::fullest(&disks),
         disks,
@@ -83,7 +85,8 @@ pub fn status(round: &Round<'_>) -> KeyValueClusterStatus {
         node_versions: node_versions(observed, &before.node_versions),
         rebalance,
         last_rebalance,
-        lost_data: round.plan.loss(observed).map(|loss| lost_data(loss, round.cluster)),
+        lost_data,
+        backup_before_loss: backup_before_loss.or(before.backup_before_loss),
         volumes: volumes(round, before.volumes),
         left_volumes: if round.ring.is_some() { round.left_volumes.to_vec() } else { Vec::new() },
         waiting: round.plan.waiting.iter().map(ToString::to_string).collect(),

@@ -272,6 +272,21 @@ async fn retention_keeps_the_last_backup_before_a_loss_and_skips_a_corrupt_manif
 }
 
 #[tokio::test]
+async fn retention_keeps_the_last_backup_before_a_loss_that_was_confirmed_before_the_next_backup() {
+    let (place, to) = folder();
+    let (cluster, keep) = (cluster(-1, Duration::ZERO), Keep { newest: Some(1), days: None });
+    for (name, before_loss) in [("before", None), ("confirmed", Some("before")), ("later", Some("before"))] {
+        cluster.0.now_ms.fetch_add(60_000, Relaxed);
+        let before_loss = before_loss.map(str::to_owned);
+        let options = Options { keep, before_loss, file_bytes: 1 << 20, ..options(name) };
+        create(cluster.clone(), &to, &options, &Progress::default()).await.unwrap();
+    }
+    let left: BTreeSet<OsString> =
+        std::fs::read_dir(place.path()).unwrap().map(|entry| entry.unwrap().file_name()).collect();
+    assert_eq!(left, ["before", "later"].map(OsString::from).into());
+}
+
+#[tokio::test]
 async fn corrupt_files_are_reported_by_name() {
     let (place, to) = folder();
     let manifest = create(cluster(-1, Duration::ZERO), &to, &options("one"), &Progress::default()).await.unwrap();

@@ -45,6 +45,8 @@ const AFTER_LOSS: &str = "ANNULUS_AFTER_LOSS";
 /// Environment variable with the time of the data loss. It is needed because older releases do not mark the backups that they
 /// take after a loss.
 const LOST_AT: &str = "ANNULUS_LOST_AT";
+/// Environment variable with the name of the last backup from before the latest data loss, which retention must not delete.
+const BEFORE_LOSS: &str = "ANNULUS_BEFORE_LOSS";
 
 /// The task of a guest.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -141,6 +143,8 @@ pub(super) fn guest_pod(
         Task::Backup { .. } => {
             env.extend(cluster.lost_data().map(|_| holds(AFTER_LOSS)));
             env.extend(cluster.lost_at().map(|at| variable(LOST_AT, at.0.to_string())));
+            let before_loss = cluster.status.as_ref().and_then(|status| status.backup_before_loss.clone());
+            env.extend(before_loss.map(|name| variable(BEFORE_LOSS, name)));
         }
         _ => {}
     }

@@ -66,6 +66,9 @@ pub struct KeyValueClusterStatus {
     /// Data whose replicas were all lost. It is reported until an administrator confirms the loss.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lost_data: Option<LostData>,
+    /// Name of the last backup from before the latest data loss. Retention does not delete it, even after the loss is confirmed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backup_before_loss: Option<String>,
     /// The volume of each ring member, recorded when its node last responded.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub volumes: Vec<NodeVolume>,

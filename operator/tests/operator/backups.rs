@@ -369,7 +369,11 @@ fn backups_after_data_loss_are_marked_and_last_good_one_is_remembered() {
 
     // The status reports a confirmed loss until the next reconciliation, but a backup requested right away is not marked.
     world.cluster.annotations_mut().insert("annulus.dev/give-up".to_owned(), UID.to_owned());
-    assert!(!knows_loss(&now(&mut world, "whole-again").create[0]));
+    world.status().backup_before_loss = Some("whole".to_owned());
+    let job = now(&mut world, "whole-again").create.remove(0);
+    assert!(!knows_loss(&job));
+    let env = serde_json::to_value(&job.spec.unwrap().template.spec.unwrap().containers[0].env).unwrap();
+    assert!(env.as_array().unwrap().contains(&json!({"name": "ANNULUS_BEFORE_LOSS", "value": "whole"})), "{env}");
 }
 
 /// An earlier release neither records the last backup before a loss nor marks later backups.

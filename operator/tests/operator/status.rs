@@ -449,6 +449,10 @@ fn the_last_backup_before_a_loss_stays_in_the_status() {
         assert_eq!(found.lost_data.unwrap().last_backup.unwrap().name.as_deref(), Some("monday"));
         backed_up(&mut cluster, "tuesday", second, true);
     }
+    let mut repaired = World::new(3, 1);
+    repaired.settle();
+    let found = look(&repaired, &mut cluster, 110);
+    assert_eq!((found.lost_data, found.backup_before_loss.as_deref()), (None, Some("monday")));
 }
 
 #[test]
