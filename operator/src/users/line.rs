@@ -129,6 +129,11 @@ pub fn with_rules(before: &str, rules: &str) -> String {
     format!("user {} on {rules} {}", words().nth(1).unwrap_or_default(), hashes.join(" "))
 }
 
+/// Returns an ACL line without the password that stays valid during the overlap.
+pub(super) fn without_previous_password(line: &str) -> &str {
+    line.match_indices(" #").nth(1).map_or(line, |(end, _)| &line[..end])
+}
+
 /// Returns the rules of an ACL line.
 pub(super) fn rules_of(line: &str) -> impl Iterator<Item = &str> {
     line.split(' ').skip(3).filter(|word| !word.starts_with('#'))

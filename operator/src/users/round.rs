@@ -1,7 +1,10 @@
 //! One reconciliation of a cluster's users.
 
-use super::line::{first_database, is_let_in, is_same, line, namespace_of, rules, rules_of, with_rules};
+use super::line::{
+    first_database, is_let_in, is_same, line, namespace_of, rules, rules_of, with_rules, without_previous_password,
+};
 use super::quota::{UserFile, size};
+use super::status::had_secret;
 use super::{InForce, NotReady};
 use crate::api_server::explain;
 use crate::apply::{new_password, store};
@@ -108,9 +111,15 @@ impl Round<'_> {
             let (line, why) = match line {
                 Ok(line) => (Some(line), None),
                 // The failure to access the Secret may be transient, so keep the existing password valid.
-                Err(why @ (NotReady::Failed { .. } | NotReady::NoPassword { .. })) => {
+                Err(why @ NotReady::Failed { .. }) => {
                     let rules = rules(self.cluster, &user).ok();
                     (before.zip(rules).map(|(before, rules)| with_rules(before, &rules)), Some(why))
+                }
+                // This state can last indefinitely, so only the user's own current password stays valid.
+                Err(why @ NotReady::NoPassword { .. }) => {
+                    let own = before.filter(|_| had_secret(&user)).map(|own| without_previous_password(own));
+                    let rules = rules(self.cluster, &user).ok();
+                    (own.zip(rules).map(|(own, rules)| with_rules(own, &rules)), Some(why))
                 }
                 Err(why) => (None, Some(why)),
             };
@@ -181,9 +190,14 @@ impl Round<'_> {
         }
         let changed_at = wanted.annotations().get(build::PASSWORD_SINCE).and_then(|at| at.parse().ok());
         let set_at = changed_at.or(wanted.creation_timestamp().map(|time| time.0)).unwrap_or(self.now);
-        // For a new user, `before` belongs to a deleted user with the same name, whose password must not stay valid.
-        let is_known = user.status.as_ref().is_some_and(|status| status.secret_name.is_some());
-        Ok(line(user, &rules, &password, set_at, before.filter(|_| is_known).map(String::as_str), self.now))
+        Ok(line(
+            user,
+            &rules,
+            &password,
+            set_at,
+            before.filter(|_| had_secret(user)).map(String::as_str),
+            self.now,
+        ))
     }
 
     /// The password from the user's own Secret, else the previous one if the operator may have generated it, else a new one.

@@ -167,9 +167,8 @@ pub fn status(user: &KeyValueUser, why: Option<&NotReady>, now: Timestamp) -> Ke
         .find(|condition| condition.status == status)
         .map(|condition| condition.last_transition_time.clone());
     let has_secret = matches!(why, None | Some(NotReady::Pending | NotReady::ByNodes(_) | NotReady::TooMany));
-    let had_secret = user.status.as_ref().is_some_and(|status| status.secret_name.is_some());
     let has_secret =
-        has_secret || (had_secret && matches!(why, Some(NotReady::Paused | NotReady::NoPassword { .. })));
+        has_secret || (had_secret(user) && matches!(why, Some(NotReady::Paused | NotReady::NoPassword { .. })));
     KeyValueUserStatus {
         conditions: vec![Condition {
             type_: "Ready".to_owned(),
@@ -182,4 +181,10 @@ pub fn status(user: &KeyValueUser, why: Option<&NotReady>, now: Timestamp) -> Ke
         observed_generation: user.metadata.generation,
         secret_name: has_secret.then(|| key_value_user_secret_name(user)),
     }
+}
+
+/// Returns whether the user's status names its Secret. If not, an ACL line with its login may belong to a deleted user with the
+/// same name, whose password must not stay valid.
+pub(super) fn had_secret(user: &KeyValueUser) -> bool {
+    user.status.as_ref().is_some_and(|status| status.secret_name.is_some())
 }

@@ -208,7 +208,13 @@ async fn a_password_comes_from_the_users_own_secret() {
     );
     stage.server.remove(own);
     assert_eq!(stage.look().await, ["NoPassword"]);
-    assert_eq!((stage.nodes_read(), stage.password("stores", "app")), (file, "next".to_owned()));
+    let only_current = file.replace(&format!(" #{}", sha256("p@ss word")), "");
+    assert_eq!((stage.nodes_read(), stage.password("stores", "app")), (only_current, "next".to_owned()));
+
+    // A new user with the same name does not inherit the password.
+    stage.users[0].as_object_mut().unwrap().remove("status");
+    assert_eq!(stage.look().await, ["NoPassword"]);
+    assert_eq!(stage.nodes_read(), "");
 }
 
 #[tokio::test]
