@@ -3874,6 +3874,12 @@ spec:
                     nullable: true
                     type: string
                 type: object
+              backupBeforeLoss:
+                description: >-
+                  Name of the last backup from before the latest data loss. Retention does not
+                  delete it, even after the loss is confirmed.
+                nullable: true
+                type: string
               conditions:
                 description: |-
                   Conditions: Ready, Available, Progressing, Degraded, Rebalancing, DataLost, VolumesLeft, Valid, AuthRequired,
