@@ -15,10 +15,12 @@ if grep -nE 'RESYNC|TIMEOUT|LOG' "$work/empty.yaml"; then exit 1; fi
 # Argo CD shows what the API server fills in as a difference, for ever.
 policy() { helm template annulus ../charts/annulus --show-only templates/sidecar.yaml --api-versions admissionregistration.k8s.io/v1/MutatingAdmissionPolicy "$@"; }
 policy --set 'sidecar.resources.limits.cpu=1' >"$work/policy.yaml"
-grep -q 'requests: {}, limits: {"cpu":"1"}' "$work/policy.yaml"
+grep -qF 'requests: {"cpu": variables.cpu, }, limits: {"cpu":"1"}' "$work/policy.yaml"
+grep -qF "sidecar-cpu'].orValue('1')" "$work/policy.yaml"
 for default in 'matchPolicy: Equivalent' 'namespaceSelector: {}' 'scope: "\*"'; do grep -q "$default" "$work/policy.yaml"; done
 policy >"$work/policy.yaml"
-grep -q 'requests: {"cpu":"10m","memory":"32Mi"}, limits: {"memory":"128Mi"}' "$work/policy.yaml"
+grep -qF 'requests: {"cpu": variables.cpu, "memory":"32Mi"}, limits: {"memory":"128Mi"}' "$work/policy.yaml"
+grep -qF "sidecar-cpu'].orValue('10m')" "$work/policy.yaml"
 promtool=$(command -v promtool || true)
 if [[ -z $promtool ]]; then
   # Without installing it, which would start a server.
