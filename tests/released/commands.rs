@@ -14,7 +14,7 @@ const APART: [&str; 9] =
 
 /// Returns the commands from the test scripts that this ring executes without an error.
 pub fn accepted(ring: &Ring) -> anyhow::Result<String> {
-    let mut scripts: Vec<_> = std::fs::read_dir("../redis/tests/resp/redis")?.collect::<Result<_, _>>()?;
+    let mut scripts: Vec<_> = std::fs::read_dir("../crates/redis/tests/resp/redis")?.collect::<Result<_, _>>()?;
     scripts.sort_by_key(std::fs::DirEntry::path);
     let mut lines = Vec::new();
     for script in scripts {

@@ -16,7 +16,7 @@ use std::net::TcpStream;
 
 /// Sample values for integer fields: the bounds of the bounded fields, and values in between.
 const NUMBERS: [i64; 14] = [0, 1, 3, 10, 15, 100, 500, 1_000, 3_600, 16_384, 65_535, 65_536, 1 << 31, 1 << 40];
-const GRPC: &str = include_str!("../../proto/proto/annulus/v1/keyvalue.proto");
+const GRPC: &str = include_str!("../../crates/proto/proto/annulus/v1/keyvalue.proto");
 const CHART: &str = include_str!("../../charts/annulus/values.schema.json");
 const CONDITIONS: &str = include_str!("../../docs/reference/status.md");
 const EVENTS: &str = include_str!("../../operator/src/events.rs");

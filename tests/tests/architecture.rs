@@ -120,7 +120,7 @@ fn modules_depend_only_on_lower_layers() -> anyhow::Result<()> {
             ],
         ),
         (
-            "../redis/src",
+            "../crates/redis/src",
             &[
                 "config",
                 "glob",
@@ -163,7 +163,7 @@ fn modules_depend_only_on_lower_layers() -> anyhow::Result<()> {
 
 #[test]
 fn the_algorithms_read_no_clock_and_no_environment() -> anyhow::Result<()> {
-    let sources = sources("../dynamo/src")?;
+    let sources = sources("../crates/dynamo/src")?;
     for (path, text) in &sources {
         for word in ["SystemTime", "Instant::now", "std::env", "std::net", "std::fs", "std::thread"] {
             assert!(!text.contains(word), "{} uses {word}", path.display());

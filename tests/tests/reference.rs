@@ -20,8 +20,8 @@ use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
 const HINT: &str = "run: make reference";
-const LIMITS: &str = include_str!("../../redis/src/config.rs");
-const REASONS: &str = include_str!("../../planner/src/reason.rs");
+const LIMITS: &str = include_str!("../../crates/redis/src/config.rs");
+const REASONS: &str = include_str!("../../crates/planner/src/reason.rs");
 const ERRORS: &str = include_str!("../../operator/src/apply.rs");
 const CONDITIONS: &str = include_str!("../../operator/src/status/conditions.rs");
 

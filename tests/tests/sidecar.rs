@@ -320,7 +320,7 @@ fn sidecar_verifies_nodes_that_have_a_custom_client_certificate() -> anyhow::Res
 fn service_account_authenticates_with_its_token() -> anyhow::Result<()> {
     let (users, ring, sidecar) = ring_and_sidecar()?;
     let tokens: serde_json::Value =
-        serde_json::from_str(&std::fs::read_to_string("../redis/src/users/tokens.json")?)?;
+        serde_json::from_str(&std::fs::read_to_string("../crates/redis/src/users/tokens.json")?)?;
     let account = "system:serviceaccount:search:web";
     std::fs::remove_file(sidecar.folder.path().join("password"))?;
     std::fs::write(sidecar.folder.path().join("token"), tokens["rs256"].as_str().context("no token")?)?;

@@ -4,7 +4,7 @@
 
 mod grpc;
 mod http;
-#[path = "../../../redis/tests/resp/memory.rs"]
+#[path = "../../../crates/redis/tests/resp/memory.rs"]
 #[allow(dead_code, reason = "tests of RESP use the rest")]
 pub(crate) mod memory;
 mod users;

@@ -499,7 +499,7 @@ fn a_ring_of_an_earlier_data_level_has_no_policy() {
 
 const ALERTS: &str = include_str!("../../../charts/annulus/files/alerts.yaml");
 const PAGE: &str = include_str!("../../../docs/reference/status.md");
-const REASONS: &str = include_str!("../../../planner/src/reason.rs");
+const REASONS: &str = include_str!("../../../crates/planner/src/reason.rs");
 
 /// Each reason that needs manual action is marked as such in the reference, and has an alert.
 #[test]

@@ -432,7 +432,7 @@ impl Scene<'_> {
     }
 }
 
-/// The steps of a backup's cut, as in `backup/src/cut.rs`.
+/// The steps of a backup's cut, as in `crates/backup/src/cut.rs`.
 impl Scene<'_> {
     /// Takes a cut and checks it. The replicas of [`FAR`] take their snapshots `gap` later than the others.
     async fn cut(self, gap: Duration) -> Result<()> {

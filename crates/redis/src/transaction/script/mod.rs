@@ -514,7 +514,7 @@ mod tests {
     /// The script that calls a function is executed by whichever node leads the slot of its keys, in that node's sandbox.
     #[test]
     fn functions_run_in_the_sandbox_of_earlier_releases() {
-        let earlier = include_str!("../../../../tests/released/f66ac0f/sandbox.lua");
+        let earlier = include_str!("../../../../../tests/released/f66ac0f/sandbox.lua");
         let library = b"\nlocal function register(name, callback)\n\
                         redis.register_function{function_name = name, callback = callback} end\n\
                         redis.log(redis.LOG_WARNING, 'this is said once, when it is loaded')\n\

@@ -471,7 +471,7 @@ mod tests {
     /// The first column of the table "Served" in docs/redis.md must list exactly the supported commands.
     #[test]
     fn the_documentation_names_every_command() {
-        let path = "../docs/redis.md";
+        let path = "../../docs/redis.md";
         let text = std::fs::read_to_string(path).unwrap();
         let (_, served) = text.split_once("### Served\n").unwrap();
         let (served, _) = served.split_once("### Refused").unwrap();

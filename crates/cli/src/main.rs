@@ -181,5 +181,5 @@ fn the_command_line_accepts_what_releases_did() {
 }
 
 #[cfg(test)]
-#[path = "../../tests/released/command_line.rs"]
+#[path = "../../../tests/released/command_line.rs"]
 mod released;
